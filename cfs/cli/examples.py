@@ -333,6 +333,8 @@ cfs node recover-meta --dir /var/lib/cfs/meta
 cfs node recover-meta --dir /var/lib/cfs/meta --accept-loss
 # After the loss of the system disk of a machine with two data disks
 cfs node restore-meta --dir /var/lib/cfs/meta --master-key master.key --disk /srv/a --disk /srv/b
+# Give up a copy of the mirror that the status reports as kept
+cfs node discard-mirror /srv/a/metadata-mirror/1-5f0c2a9e41d7b386.current
 # On every machine, after two machines got new addresses
 cfs node readdress 10.0.0.1=10.1.0.1 10.0.0.2=10.1.0.2
 # On a laptop that was away while the metadata nodes were replaced

@@ -19,7 +19,7 @@ from cfs.cli.node_files import Pinned, acting_as, pin_entry
 from cfs.core.errors import Refused
 from cfs.fs.display.escaping import quoted
 from cfs.fs.gateway.fuse import mount_table
-from cfs.fs.meta.mirror.copy_format import DIRECTORY as MIRROR
+from cfs.fs.meta.mirror.directory import DIRECTORY as MIRROR
 from cfs.fs.node.configuration import FILE_NAME as CONFIGURATION
 from cfs.fs.store import identity, index_files, layout
 

@@ -57,6 +57,7 @@ SECTIONS = {
             "rebuild-meta",
             "recover-meta",
             "restore-meta",
+            "discard-mirror",
             "recover-admin",
         ),
     },

@@ -20,6 +20,7 @@ leases           the lease protocol of clients and shard leaders
 ledger           decides which calls report a client's lost changes and locks
 meta             the state machine of a metadata shard
 root             the state machine of the root group: cluster map, tokens, garbage collection
+mirror           decides when copies of a metadata mirror are made, deleted and restored
 place            placement of fragments and metadata replicas
 data             chunking, digests, compression and encryption
 code             erasure coding

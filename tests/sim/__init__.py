@@ -44,6 +44,7 @@ pairs         runs that combine features, and scenarios for everything that dele
 journals      scripted scenarios for fsync journals
 queue_journals  the same for the journals of directories; `queue_journal_bugs` has their bugs
 copies        scripted scenarios of reverted, copied and removed machines
+mirror        the log, mirror and restore of one machine under pairs of disk faults
 slow_disks    scripted scenarios of slow and hung disks
 slow_links    a client on a slow link, and another one in the same directories
 journal_store the twin of the engine on metadata nodes; see `journal_grants` and `grant_bugs`

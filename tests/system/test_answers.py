@@ -245,6 +245,7 @@ UNRECORDED = {
     "cfs gateway forget",
     "cfs key replace-master",
     "cfs node add-disk",
+    "cfs node discard-mirror",
     "cfs node maintenance",
     "cfs node out",
     "cfs node readdress",

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import shutil
 
 import pytest
@@ -15,6 +16,7 @@ from tests.system.cluster import cfs, paused, run, until
 from tests.system.conftest import running
 from tests.system.redundancy import admin
 from tests.system.runbook import compare, examples_in
+from tests.system.test_scrub import findings, scrub
 from tests.system.under_load import WAIT_S, kill, start, under_load, wait_for_health
 
 SECRET = "the salaries of the board"
@@ -136,15 +138,15 @@ def test_one_machine_loses_a_data_disk_and_then_its_system_disk(tmp_path, new_di
         refused = cfs("up", "--state", cluster.state, "--no-mount", *as_options(left), check=False)
         assert "run 'cfs node restore-meta" in refused.stderr
         assert "--lost-disk" in restore_meta(cluster, key, left, check=False).stderr
-        printed = restore_meta(cluster, key, left, *lost).stdout
-        ((_, command, documented),) = examples_in("one-machine.md", "Replace the system disk")
-        compare(command, documented.replace(" a is", " meta1 is").replace("/srv/a", "…"), printed)
+        assert "may be missing" in restore_meta(cluster, key, left, *lost, check=False).stderr
+        restore_meta(cluster, key, left, *lost, "--accept-loss")
         cluster.up(*as_options(left))
         assert (cluster.mount / SECRET).read_text() == SECRET * 100
         assert (cluster.mount / f"{SECRET}.link").read_text() == SECRET * 100
         assert os.getxattr(cluster.mount, "user.note") == SECRET.encode()
         load.compare(cluster.mount)
         wait_for_mirror(cluster, 2)
+        admin(cluster, "release")
         add_disk(cluster, "storage1", new_disk())
         wait_for_health(cluster)
 
@@ -160,9 +162,74 @@ def test_a_start_with_an_emptied_log_does_not_pass_the_damage_on_to_the_mirror(t
         for segment in meta.glob("wal/wal-*"):
             os.truncate(segment, 0)
         assert "has later changes" in cfs("serve", "meta", "--dir", meta, check=False).stderr
-        restore_meta(cluster, meta.rename(tmp_path / "damaged") / "master.key", disks)
+        printed = restore_meta(cluster, meta.rename(tmp_path / "old") / "master.key", disks).stdout
+        ((_, command, documented),) = examples_in("one-machine.md", "Replace the system disk")
+        compare(command, documented.replace(" a is", " meta1 is").replace("/srv/a", "…"), printed)
         cluster.up(*as_options(disks))
         assert (cluster.mount / "file").read_text() == SECRET
+
+
+def damage(path, text):
+    """Flip a bit in every occurrence of a text, in place."""
+    with path.open("r+b", buffering=0) as file:
+        for found in re.finditer(re.escape(text), file.read()):
+            os.pwrite(file.fileno(), bytes([text[0] ^ 1]), found.start())
+
+
+@pytest.mark.acceptance
+def test_scrub_repairs_the_mirror_and_the_state_from_each_other(tmp_path, new_disk):
+    disks = [new_disk() for _ in range(2)]
+    with running(tmp_path, *OPTIONS, *as_options(disks)) as cluster:
+        wait_for_mirror(cluster, 2)
+        write_durably(cluster.mount / "file", b"data")
+        os.setxattr(cluster.mount / "file", "user.note", SECRET.encode())
+        state = cluster.state / "meta1/state/data.mdb"
+        until(lambda: SECRET.encode() in state.read_bytes(), seconds=WAIT_S, what="the flush")
+        damage(state, SECRET.encode())
+        scrub(cluster, "--deep")
+        assert "fails its checksum; rewritten" in str(findings(cluster, "--all"))
+        (copy,) = files_on(disks[0])
+        damage(copy, copy.read_bytes()[300:332])
+        scrub(cluster, "--deep")
+        assert f"{copy} is damaged" in str(findings(cluster, "--all"))
+        assert findings(cluster) == []
+        assert not copy.exists()
+        wait_for_mirror(cluster, 2)
+        cluster.down()
+        cluster.up()
+        assert os.getxattr(cluster.mount / "file", "user.note") == SECRET.encode()
+
+
+@pytest.mark.acceptance
+def test_a_reverted_node_stops_until_its_newer_mirror_is_discarded(tmp_path, new_disk):
+    disks = [new_disk() for _ in range(2)]
+    with running(tmp_path, *OPTIONS, *as_options(disks)) as cluster:
+        wait_for_mirror(cluster, 2)
+        meta = cluster.state / "meta1"
+        cluster.down()
+        shutil.copytree(meta, tmp_path / "snapshot")
+        cluster.up()
+        write_durably(cluster.mount / "file", SECRET.encode())
+        cluster.down()
+        shutil.rmtree(meta)
+        (tmp_path / "snapshot").rename(meta)
+        output = cfs("serve", "meta", "--dir", meta, check=False).stderr
+        discard = output.rpartition("up, run cfs ")[2].split()
+        assert set(discard[2:]) == {str(path) for disk in disks for path in files_on(disk)}
+        assert "confirm it with --yes" in cfs(*discard, check=False).stderr
+        assert "is no copy" in cfs(*discard, meta / "map", "--yes", check=False).stderr
+        assert all(map(files_on, disks))
+        cfs(*discard, "--yes")
+        cluster.up()
+        wait_for_mirror(cluster, 2)
+        assert not (cluster.mount / "file").exists()
+
+        cluster.down()
+        (meta / "state/data.mdb").write_bytes(b"damaged" * 2000)
+        output = cfs("serve", "meta", "--dir", meta, check=False).stderr
+        assert "cfs node restore-meta" in output
+        assert "peers" not in output
+        assert "restore-meta" in cfs("node", "rebuild-meta", "--dir", meta, check=False).stderr
 
 
 @pytest.mark.acceptance

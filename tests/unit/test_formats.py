@@ -86,6 +86,7 @@ ELSEWHERE = {
     "cfs.fs.client.recovery_log": "test_recovery",
     "cfs.fs.membership.moves": "test_address_moves",
     "cfs.fs.meta.mirror.copy_format": "test_metadata_mirror",
+    "cfs.fs.meta.mirror.history": "test_metadata_mirror",
     "cfs.fs.store.history": "test_history",
     "cfs.fs.node.time_note": "test_trusted_time",
     "cfs.fs.meta.state.tracker": "test_recovery_point",

@@ -45,6 +45,7 @@ backup_restore    backup restore, backup extract
 release           admin release
 restore           admin restore, node recover-meta
 restore_meta      node restore-meta
+discard_mirror    node discard-mirror
 review            admin review
 s3                s3 ca, defaults, key
 s3_bucket         s3 bucket

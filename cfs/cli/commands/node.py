@@ -6,6 +6,7 @@ import typer
 
 from cfs.cli.commands import admin_node, lost, members
 from cfs.cli.commands.add_disk import add_disk
+from cfs.cli.commands.discard_mirror import discard_mirror
 from cfs.cli.commands.maintenance import maintenance
 from cfs.cli.commands.own import own
 from cfs.cli.commands.readdress import readdress
@@ -47,3 +48,4 @@ app.command("own")(own)
 app.command("rebuild-meta")(rebuild_meta)
 app.command("recover-meta")(recover_meta)
 app.command("restore-meta")(restore_meta)
+app.command("discard-mirror")(discard_mirror)

@@ -27,17 +27,18 @@ def restore_meta(
         int | None, typer.Option(help="The node's number, if the disks hold several mirrors.")
     ] = None,
     accept_loss: Annotated[  # noqa: FBT002
-        bool, typer.Option("--accept-loss", help="Use an outdated mirror if there is no other.")
+        bool, typer.Option("--accept-loss", help="Restore a mirror that may lack changes.")
     ] = False,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Restore a metadata node from the data disks, after the loss of its system disk.
 
     While the metadata has fewer than three replicas, its node keeps an encrypted mirror of it on
-    the data disks of its machine. Nothing that was acknowledged is lost. Afterwards, repeat the
-    `cfs setup` or `cfs up` that created the machine.
+    the data disks of its machine. If the disks prove that a copy is current, nothing that was
+    acknowledged is lost; otherwise the command says what may be missing, and needs `--accept-loss`.
+    Afterwards, repeat the `cfs setup` or `cfs up` that created the machine.
     """
-    from cfs.fs.recovery import mirror_restore  # noqa: PLC0415 - slow import
+    from cfs.fs.recovery import mirror_choice, mirror_restore  # noqa: PLC0415 - slow import
 
     key = read_saved_key(master_key)
     assert key is not None
@@ -50,14 +51,14 @@ def restore_meta(
             lost_disks=[disk.absolute() for disk in lost_disks or ()],
             accept_loss=accept_loss,
         )
-    for warning in restored.warnings:
+    for warning in (*restored.warnings, *restored.doubts):
         typer.echo(f"! {warning}", err=True)
-    disk, time = restored.source.path.parents[1], mirror_restore.format_time(restored.source)
-    outcome = (
-        ""
-        if restored.is_current
-        else "\nlater changes are lost; all deletions wait until you run cfs admin release"
-    )
+    disk, time = restored.source.path.parents[1], mirror_choice.format_time(restored.source)
+    outcome = ""
+    if restored.doubts and restored.has_peers:
+        outcome = "\nthe other metadata nodes supply any later changes"
+    elif restored.doubts:
+        outcome = "\nany later changes are lost; all deletions wait until you run cfs admin release"
     report(
         "restored",
         f"{restored.name} is restored from {quoted(disk)}, up to its last write at {time}{outcome}"
@@ -66,5 +67,6 @@ def restore_meta(
         name=restored.name,
         disk=disk,
         time_s=restored.source.last.time_s,
-        current=restored.is_current,
+        current=not restored.doubts,
+        doubts=restored.doubts,
     )

@@ -238,11 +238,9 @@ def _check_restart(
     first = entries[0].index if entries else snapshot.index + 1
     last = snapshot.index + len(entries)
     if first != snapshot.index + 1 or (entries and entries[-1].index != last):
-        raise Corrupt(
-            f"group {group}: the log after {snapshot.index} has a gap; rebuild from its peers"
-        )
+        raise Corrupt(f"group {group}: the log after {snapshot.index} has a gap")
     if not snapshot.index <= applied <= last:
         raise Corrupt(
             f"group {group}: state is applied up to {applied}, but the log covers "
-            f"{snapshot.index}..{last}; rebuild from its peers"
+            f"{snapshot.index}..{last}"
         )

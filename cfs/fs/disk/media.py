@@ -127,16 +127,6 @@ def hardware_of(path: Path) -> Hardware:
     return Hardware(names or frozenset({" ".join(file_system)}), detect_class(file_system))
 
 
-def drive(device: int) -> str:
-    """Return the drives under a file's `st_dev` as one name; empty if they are unknown."""
-    return "+".join(sorted(detect_drives(mounted(device))))
-
-
-def detect(device: int) -> str:
-    """Return the disk class for a file's `st_dev`."""
-    return detect_class(mounted(device))
-
-
 def count_devices(paths: Iterable[Path]) -> int:
     """Return on how many separate devices some directories are. Raises OSError."""
     return len(set(devices(hardware_of(path).drives for path in paths).values()))

@@ -1,30 +1,38 @@
-"""Decides when a metadata process mirrors its log and state, and on which disks.
+"""Connects a metadata process to its mirror: says when it is needed, and on which disks.
 
 The mirror (`cfs.fs.meta.mirror`) is needed while the node votes in a Raft group that cannot lose
 it. The disks are those in the list of the machine's storage node, so they follow `add-disk`,
-`replace-disk` and drains. The simulator has no mirror, because a copy needs real paths and threads.
+`replace-disk` and drains. The cluster simulator has no mirror; `tests/sim/mirror` simulates it.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import trio
 
 from cfs.core import levels
+from cfs.core.api.cluster import Role
 from cfs.core.errors import CfsError, Unavailable
 from cfs.core.kv import ViewableStore
 from cfs.core.place.replicas import REPLICAS
 from cfs.fs.disk import media
 from cfs.fs.disk.port import Directory
-from cfs.fs.disk.whole import RealStateFile
+from cfs.fs.disk.whole import RealStateFile, StateFile
 from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.meta.log.wal import Wal
+from cfs.fs.meta.mirror import history
+from cfs.fs.meta.mirror.copies import DataDisk, describe
 from cfs.fs.meta.mirror.copy_format import Owner
-from cfs.fs.meta.mirror.keeper import Device, Mirror, device_of
+from cfs.fs.meta.mirror.directory import RealMirrorDirectory
+from cfs.fs.meta.mirror.keeper import Mirror, MustRestore, Need, advance
+from cfs.fs.meta.mirror.survey import MasterKey, Members
 from cfs.fs.meta.replicas.host import Host
+from cfs.fs.node.mirrored_files import MasterKeyFile, MirroredFiles
 from cfs.fs.node.ports import SystemPorts
 from cfs.fs.node.process import Process
-from cfs.fs.store import identity, ledger
+from cfs.fs.store import ledger
 from cfs.net.periodic import run_periodically
 from cfs.net.supervision import keep_running
 from cfs.net.workers import Worker
@@ -37,37 +45,53 @@ STORAGE_DIRECTORIES = ("storage", "storage1")
 
 
 class MetaMirror:
-    """Wraps a process's log directory and state store, and keeps their mirror."""
+    """Wraps a process's log directory and state store, and keeps their mirror.
 
-    def __init__(self, process: Process, log_directory: Directory, store: ViewableStore) -> None:
-        self.log_directory, self.store = log_directory, store
+    `is_key_in_use` confirms a new master key. A `rebuilt` node may be behind its mirror.
+    """
+
+    def __init__(
+        self,
+        process: Process,
+        log_directory: Directory,
+        store: ViewableStore,
+        *,
+        is_key_in_use: Callable[[bytes], bool],
+        rebuilt: bool,
+    ) -> None:
+        self.store = store
+        self._log_directory = log_directory
         self._process = process
         self._mirror: Mirror | None = None
+        self._turn = trio.Lock()
+        self._host: Host | None = None
         self._node = process.view.node(process.member.node_id)
         if not isinstance(process.ports, SystemPorts):
             return
-        self._mount_point = media.mount_point(process.node_directory.path)
+        self._home = SystemHome(process, is_key_in_use)
         parent = self._node.parent if self._node is not None else 0
         self._mirror = Mirror(
-            process.node_directory.path,
+            self._home,
             Owner(process.member.cluster_id, process.member.node_id, parent),
             log=log_directory,
             store=store,
-            list_disks=self._list_disks,
-            probe=_probe,
-            master_key=NodeDirectory(process.directory).master_key,
             clock=process.clock,
             entropy=process.entropy,
+            is_rebuilt=rebuilt,
         )
-        self.log_directory, self.store = self._mirror.log, self._mirror.store
+        self._log_directory, self.store = self._mirror.log, self._mirror.store
 
-    def resume(self, host: Host, *, rebuilt: bool) -> None:
-        """Continue the existing copies before the node serves. Raises Refused.
+    def open_log(self, open_log: Callable[[Directory], Wal]) -> Wal:
+        """Open the log, with the mirror's help if it is damaged. Raises Corrupt."""
+        if self._mirror is not None and self._wanted(None):
+            return self._mirror.open_log(open_log)
+        return open_log(self._log_directory)
 
-        This overwrites their logs, so the host must have accepted the node's own log and state.
-        """
-        if self._mirror is not None and self._wanted(host):
-            self._mirror.resume(may_be_behind=rebuilt)
+    def resume(self, host: Host) -> None:
+        """Continue the existing copies before the node serves. Raises MustRestore."""
+        self._host = host
+        if self._mirror is not None:
+            self._mirror.resume(self._need(host))
 
     def start(self, nursery: trio.Nursery, host: Host) -> None:
         """Keep the mirror in the background."""
@@ -78,54 +102,156 @@ class MetaMirror:
         """Return the number of complete copies, for the heartbeat."""
         return {} if self._mirror is None else {"mirror_copies": len(self._mirror.complete)}
 
+    async def scrub(self, *, repair: bool) -> tuple[str, bool]:
+        """Verify the copies and the small files; return any damage, and whether it is repaired."""
+        if (mirror := self._mirror) is None or self._host is None or not self._wanted(self._host):
+            return "", False
+        await self._complete(mirror.scrub())
+        damage = await self._damage(mirror)
+        if not damage or not repair:
+            return damage, False
+        async with self._turn:
+            await self._process.threads.run(self._home.repair_files)
+        while await self._tend(mirror, self._host):
+            pass
+        return damage, not await self._damage(mirror)
+
+    async def repair(self) -> bool:
+        """Repair the log and the state from the mirror, and return whether that has worked."""
+        if self._mirror is None:
+            return False
+        try:
+            await self._complete(self._mirror.repair())
+        except CfsError:
+            return False
+        return True
+
+    async def _complete(self, task: Iterator[None]) -> None:
+        is_unfinished = True
+        while is_unfinished:
+            async with self._turn:
+                is_unfinished = await self._process.threads.run(advance, task)
+
+    async def _damage(self, mirror: Mirror) -> str:
+        async with self._turn:
+            return "; ".join([*mirror.damaged_copies(), *self._home.damage()])
+
     async def _run(self, mirror: Mirror, host: Host) -> None:
         worker = Worker("mirror")
 
-        async def tend(wanted: int, used_bytes: int) -> bool:
-            if wanted:  # a new copy would miss the engine's writes
-                await host.writer.keep_tail()
-            else:
-                host.writer.lends_tail = True
-            return await self._process.threads.run(mirror.tend, wanted, used_bytes)
-
         async def step() -> None:
-            used_bytes = host.log.bytes_used() + self.store.bytes_used()
-            while await tend(self._wanted(host), used_bytes):
+            while await self._tend(mirror, host):
                 worker.state = "copying"
             worker.state, worker.progress = "idle", ", ".join(map(str, mirror.complete))
+            async with self._turn:
+                if problems := mirror.problems(self._need(host)):
+                    raise Unavailable("; ".join(problems))
 
         await run_periodically(
             step, POLL_S, tolerate=(CfsError, OSError), worker=worker, failure_event="mirror_failed"
         )
 
-    def _wanted(self, host: Host) -> int:
-        """Return the number of copies to keep. The map names new voters before they vote."""
+    async def _tend(self, mirror: Mirror, host: Host) -> bool:
+        async with self._turn:
+            if (need := self._need(host)).wanted:  # a new copy would miss the engine's writes
+                await host.writer.keep_tail()
+            else:
+                host.writer.lends_tail = True
+            try:
+                return await self._process.threads.run(mirror.tend, need)
+            except MustRestore as error:
+                host.fail(error)
+                return False
+
+    def _need(self, host: Host) -> Need:
+        return Need(
+            wanted=self._wanted(host),
+            used_bytes=host.log.bytes_used() + self.store.bytes_used(),
+            stores_history=self._process.view.map.level >= levels.MIRROR_RUNS,
+        )
+
+    def _wanted(self, host: Host | None) -> int:
+        """Return the number of copies to keep.
+
+        The map and the log name new voters early, so the applied membership must agree.
+        """
         view = self._process.view
         if view.map.level < levels.META_MIRROR or not self._process.configuration.meta.mirror:
             return 0
         main_id = self._node.main_id if self._node is not None else self._process.member.node_id
         own = {node.node_id for node in view.map.nodes if node.main_id == main_id}
         groups = [group.voters for group in view.map.groups]
-        groups += [group.config.voters for group in host.groups.values()]
+        for group in host.groups.values() if host else ():
+            groups += [group.config.voters, group.state.config.voters]
         is_needed = any(len(voters) < REPLICAS and own.intersection(voters) for voters in groups)
         return max(COPIES_MIN, view.map.profile.parity) if is_needed else 0
 
-    def _list_disks(self) -> dict[str, str]:
-        """Return the storage node's disks on other file systems, by id. Raises Corrupt, OSError."""
+
+class SystemHome:
+    """The real directory of a metadata process, and its machine; implements `keeper.Home`."""
+
+    def __init__(self, process: Process, is_key_in_use: Callable[[bytes], bool]) -> None:
+        self.path = process.node_directory.path
+        self.drives = media.hardware_of(self.path).drives
+        self.history: StateFile = RealStateFile(self.path / history.FILE_NAME)
+        self._process = process
+        self._mount_point = media.mount_point(self.path)
+        self._files = MirroredFiles(self.path)
+        self._key = MasterKeyFile(process.directory / "master.key", is_key_in_use)
+        self._list_fault = ""
+
+    def list_disks(self) -> dict[str, str] | None:
+        """Return the storage node's disks on other file systems, by id; None if that is unknown."""
+        self._list_fault = ""
         for storage in self._storage_directories():
-            file = RealStateFile(storage / ledger.FILE_NAME)
             try:
-                disks = ledger.Ledger(file, str(storage)).read()
+                disks = ledger.Ledger(
+                    RealStateFile(storage / ledger.FILE_NAME), str(storage)
+                ).read()
+                if disks is None or not self._is_of_this_cluster(storage):
+                    continue
             except PermissionError:  # the node of another user, whose disks are not writable either
                 continue
-            if disks is not None and self._is_of_this_cluster(storage):
-                return {
-                    disk.disk_id: disk.path
-                    for disk in disks
-                    if disk.disk_id and not disk.given_up and not disk.removed
-                    if disk.mount_point != self._mount_point
-                }
-        return {}
+            except (CfsError, OSError) as error:
+                self._list_fault = f"the data disks are unknown: {describe(error)}"
+                continue
+            return {
+                disk.disk_id: disk.path
+                for disk in disks
+                if disk.disk_id and not disk.given_up and not disk.removed
+                if disk.mount_point != self._mount_point
+            }
+        return None
+
+    def open_disk(self, path: Path, disk_id: str) -> DataDisk:
+        """Return a data disk, without touching it."""
+        return DataDisk(RealMirrorDirectory(path), disk_id, self._process.clock)
+
+    def members(self) -> Members:
+        """Return the metadata processes of the cluster map."""
+        nodes = [node for node in self._process.view.map.nodes if node.role == Role.META]
+        me = self._process.member.node_id
+        return Members({n.node_id for n in nodes}, {n.node_id for n in nodes if n.parent == me})
+
+    def master_key(self) -> MasterKey:
+        """Return the master key; the last intact one if its file is damaged."""
+        return self._key.read()
+
+    def files(self) -> dict[str, bytes] | None:
+        """Return the last intact contents of the small files; None if they never were intact."""
+        return self._files.read()
+
+    def repair_files(self) -> None:
+        """Write the damaged small files again. Raises OSError."""
+        self._files.repair()
+
+    def damage(self) -> list[str]:
+        """Describe the faults that the last calls of the other methods have met."""
+        files = [
+            f"{fault}: correct it, or run cfs admin scrub --deep"
+            for fault in list(self._files.damage.values())[:1]
+        ]
+        return list(filter(None, [*files, self._key.damage, self._list_fault]))
 
     def _storage_directories(self) -> list[Path]:
         directory = self._process.directory.absolute()
@@ -135,10 +261,3 @@ class MetaMirror:
 
     def _is_of_this_cluster(self, storage: Path) -> bool:
         return NodeDirectory(storage).membership().cluster_id == self._process.member.cluster_id
-
-
-def _probe(path: Path, disk_id: str) -> Device:
-    """Return the device of a data disk. Raises Unavailable or OSError unless it is mounted."""
-    if (found := identity.peek(path)) is None or found.disk_id != disk_id:
-        raise Unavailable("the disk is not mounted there")
-    return device_of(path)

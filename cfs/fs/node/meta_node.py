@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -32,6 +33,7 @@ from cfs.fs.client.files import Files
 from cfs.fs.data.fragment_client import FragmentClient
 from cfs.fs.data.fragments import Fragments, ReadCounters
 from cfs.fs.data.uploader import Uploader
+from cfs.fs.display.escaping import quoted
 from cfs.fs.gateway import supervisor
 from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.kv.warmer import Warmer
@@ -96,25 +98,26 @@ class MetaNode:
             committed=lambda: {number: group.commit for number, group in self.host.groups.items()}
         )
         begins_empty = process.node_directory.begins_empty()
-        self._open(directory, rebuilt=begins_empty)
+        self._open(rebuilt=begins_empty)
         begin_empty(self.log, self.state, process.node_directory.rebuilding())
-        self.host: Host = Host(
-            node=node,
-            log=self.log,
-            state=self.state,
-            machines=self._machine,
-            send=PoolSender(node=node, pool=process.pool, disk_full=self._is_disk_full),
-            threads=process.threads,
-            seed=int.from_bytes(process.entropy.random_bytes(8), "big"),
-            inline_log=process.ports.inline_log,
-            requests=lambda: process.usage.requests,
-        )
-        self.mirror.resume(self.host, rebuilt=begins_empty)
+        with self._advising():
+            self.host: Host = Host(
+                node=node,
+                log=self.log,
+                state=self.state,
+                machines=self._machine,
+                send=PoolSender(node=node, pool=process.pool, disk_full=self._is_disk_full),
+                threads=process.threads,
+                seed=int.from_bytes(process.entropy.random_bytes(8), "big"),
+                inline_log=process.ports.inline_log,
+                requests=lambda: process.usage.requests,
+            )
+        self.mirror.resume(self.host)
         if begins_empty:
             process.node_directory.write_rebuilding({})
         self._shard_processes = ShardSupervisor(process)
         self.exporter = Exporter(self.host)
-        self.examiner = Examiner(self.host, process.node_directory)
+        self.examiner = Examiner(self.host, process.node_directory, self.mirror)
         self._session = 0
         self._numbers = SessionNumbers(key=process.node_directory.session_key())
         self._keys = VolumeKeys(process)
@@ -155,7 +158,7 @@ class MetaNode:
         )
         self.service.transactions.leaders = self.leaders
         self._links = SiteLinks(process.directory, lambda: self.root_server.vault)
-        self.root_server = self._root_office(uploader)
+        self.root_server: RootServer = self._root_office(uploader)
         self.leaders.serve(self.root_server.handlers)
 
     def _link_server(self) -> LinkServer | None:
@@ -215,7 +218,7 @@ class MetaNode:
     async def _throttle(self, node: int, count: int) -> None:
         await self.root_server.storage.throttle.receive(node, count)
 
-    def _open(self, directory: Path, *, rebuilt: bool) -> None:
+    def _open(self, *, rebuilt: bool) -> None:
         """Open the metadata node's write-ahead log and state database.
 
         Raises Corrupt, or Refused if they are missing or foreign.
@@ -233,25 +236,56 @@ class MetaNode:
             rebuilt=rebuilt,
             advice=(
                 f"mount its disk, then start {member.name}; if the log is permanently lost: "
-                f"cfs node rebuild-meta --dir {directory}"
+                f"{self._remedy()}"
             ),
         )
-        try:
+        with self._advising(lmdb.Error, *UNREADABLE):
             # Never closed, so every start checks it, and a damaged replica does not rejoin.
             self.store = process.ports.state_store()
-            self.mirror = MetaMirror(process, log_directory, self.store)
-            self.log = Wal(
-                self.mirror.log_directory,
-                doubt_short_tails=False,
-                reserve_bytes=process.ports.meta_reserve_bytes,
+            self.mirror = MetaMirror(
+                process,
+                log_directory,
+                self.store,
+                is_key_in_use=self._is_key_in_use,
+                rebuilt=rebuilt,
+            )
+            reserve_bytes = process.ports.meta_reserve_bytes
+            self.log = self.mirror.open_log(
+                partial(Wal, doubt_short_tails=False, reserve_bytes=reserve_bytes)
             )
             self.state = State(self.mirror.store)
-        except (Corrupt, lmdb.Error, *UNREADABLE) as error:
+
+    def _is_key_in_use(self, key: bytes) -> bool:
+        """Confirm a new master key. Only the main process knows it other than from its file."""
+        return not self.IS_MAIN or key == self.root_server.vault.master_key
+
+    @contextmanager
+    def _advising(self, *other_damage: type[Exception]) -> Iterator[None]:
+        """Add the remedy to an error about damaged metadata."""
+        try:
+            yield
+        except (Corrupt, *other_damage) as error:
+            fact = error.detail.get("fact", error) if isinstance(error, Corrupt) else error
+            name = self.process.member.name
             raise Corrupt(
-                f"the metadata of {process.member.name} is damaged ({error}); nothing "
-                "is lost if its peers are intact: run 'cfs node rebuild-meta --dir "
-                f"{directory}', then start it"
+                f"the metadata of {name} is damaged ({fact}): {self._remedy()}"
             ) from error
+
+    def _remedy(self) -> str:
+        directory, me = quoted(self.process.directory), self.process.member.node_id
+        if any(group.voters == (me,) for group in self.process.view.map.groups):
+            return (
+                f"it has no other replica, so move {directory} away, and run 'cfs node "
+                "restore-meta' with the data disks; without a mirror, restore a metadata backup"
+            )
+        return (
+            "nothing is lost if its peers are intact; run 'cfs node rebuild-meta --dir "
+            f"{directory}', then start it"
+        )
+
+    async def _run_host(self, *, task_status: trio.TaskStatus[None]) -> None:
+        with self._advising():
+            await self.host.run(task_status=task_status)
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
@@ -302,7 +336,7 @@ class MetaNode:
         await nursery.start(process.view.run)
         roll_call = RollCall(process, self._incarnation, self.host)
         await nursery.start(roll_call.run)
-        await nursery.start(self.host.run)
+        await nursery.start(self._run_host)
         bootstrap.start_groups(self.host, process.node_directory)
         await nursery.start(self.service.run)
         await nursery.start(self.root_server.run)

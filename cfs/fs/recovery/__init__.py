@@ -7,6 +7,7 @@ newer_map   updates a backup's data placement from a storage node's cluster map
 newer_state updates its access tables, or leaves a review of them
 first_start asks the storage nodes for both, before a restored node serves
 quorum      makes a surviving metadata node the only voter
+mirror_choice chooses the copy of a mirror to restore, and says what it may lack
 mirror_restore recreates a metadata node from its mirror on the data disks
 port        the interfaces of backup stores and progress displays
 directory   a backup store in a local directory

@@ -459,7 +459,7 @@ class Wal:
             elif segment.torn_bytes:
                 raise Corrupt(
                     f"{_name(sequence)} is damaged at offset {segment.whole_bytes} (later segments "
-                    "exist): remove this replica and let its peers rebuild it",
+                    "exist)",
                     file=_name(sequence),
                     offset=segment.whole_bytes,
                 )

@@ -246,8 +246,7 @@ class SegmentReader:
             self.is_short = False
             if of_batch > batch:
                 raise Corrupt(
-                    f"{self._name} is damaged at offset {offset} (valid records follow at {later}):"
-                    " remove this replica and let its peers rebuild it",
+                    f"{self._name} is damaged at offset {offset} (valid records follow at {later})",
                     file=self._name,
                     offset=offset,
                 )

@@ -2,11 +2,16 @@
 
 It protects metadata that has too few replicas on other machines. Every write of the node is
 appended to the copies before it is acknowledged, so a copy holds what a power failure would have
-left on the node's own disk. `cfs.fs.recovery.mirror_restore` turns it back into a directory.
+left on the node's own disk. `cfs.core.mirror` makes the decisions, and
+`cfs.fs.recovery.mirror_restore` turns a copy back into a directory.
 
+directory    the port through which the copies on one data disk are read and written
 copy_format  the bytes of a copy
 copies       appends to the copies, and abandons those whose disk fails or hangs
-sources      the log and the state store that pass their writes on, and can be copied whole
-node_files   the small files of the node's directory
-keeper       chooses the disks, and resumes, fills, renews and deletes copies
+sources      the log and the state store that pass their writes on, and are copied and repaired
+ending       reads the last frames of a copy
+replay       reads a whole copy back, and checks the log and the state in it
+history      the node's record of its runs
+survey       follows the data disks, and judges the copies on them
+keeper       resumes, fills, checks and deletes copies, and repairs the node from them
 """

@@ -5,28 +5,25 @@
   It never fails: without any copy the node goes on, and the status says so.
 * Each disk has a thread, and nothing else touches it. No file stays open between two writes, so
   that the disk can be unmounted, and a write to a disk that has been unmounted fails.
+* A file of another size than expected is not written: its disk or the node has gone back in time.
 
 All methods may be called from any thread.
 """
 
 from __future__ import annotations
 
-import os
 import queue
 import threading
 import time
 from collections.abc import Callable
 from concurrent import futures
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
-from pathlib import Path
 from typing import Any, TypeVar
 
 from cfs.core.errors import CfsError, Unavailable
 from cfs.fs.disk.advice import plain
-from cfs.fs.disk.real import RealFile
-from cfs.fs.disk.whole import sync_directory
 from cfs.fs.meta.mirror.copy_format import (
     HEADER_BYTES,
     OUTDATED,
@@ -35,7 +32,10 @@ from cfs.fs.meta.mirror.copy_format import (
     Header,
     Record,
     StateChanges,
+    mark,
+    name_of,
 )
+from cfs.fs.meta.mirror.directory import DIRECTORY, MirrorDirectory
 from cfs.net.log import LOG
 from cfs.net.ports import Entropy, WallClock
 
@@ -48,25 +48,36 @@ _T = TypeVar("_T")
 
 
 class DataDisk:
-    """A data disk of this machine, and the thread that does the mirror's I/O on it."""
+    """A data disk of this machine, and the thread that does the mirror's I/O on it.
 
-    def __init__(self, path: Path, disk_id: str) -> None:
-        self.path = path
+    With `inline`, calls run at once in the caller's thread: for the simulator.
+    """
+
+    def __init__(
+        self, directory: MirrorDirectory, disk_id: str, clock: WallClock, *, inline: bool = False
+    ) -> None:
+        self.directory = directory
+        self.path = directory.disk
         self.disk_id = disk_id
         self.error = ""
         """Why the disk was last given up, until it is tried again."""
-        self.failed_at = 0.0
+        self.failed_s = 0
+        self._clock = clock
+        self._is_inline = inline
         self._calls: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = (
             queue.SimpleQueue()
         )
         self._late: Future[Any] | None = None
-        # A daemon thread, because one that waits for a hung disk must not keep the process alive.
-        threading.Thread(target=self._work, name="meta-mirror", daemon=True).start()
+        if not inline:  # a daemon, so that a wait for a hung disk does not keep the process alive
+            threading.Thread(target=self._work, name="meta-mirror", daemon=True).start()
 
     def submit(self, call: Callable[[], _T]) -> Future[_T]:
         """Run a call after all earlier ones."""
         future: Future[_T] = Future()
-        self._calls.put((call, future))
+        if self._is_inline:
+            _complete(future, call)
+        else:
+            self._calls.put((call, future))
         return future
 
     def run(self, call: Callable[[], _T]) -> _T:
@@ -78,10 +89,15 @@ class DataDisk:
             self._late = future
         raise Unavailable("it does not answer")
 
+    def require_mounted(self) -> None:
+        """Raise Unavailable or OSError unless the disk is at its path. Call it through `run`."""
+        if (found := self.directory.identity()) is None or found.disk_id != self.disk_id:
+            raise Unavailable("the disk is not mounted there")
+
     def fail(self, error: BaseException) -> None:
         """Record why the disk cannot hold a copy now."""
-        self.error = plain(error) if isinstance(error, OSError) else str(error)
-        self.failed_at = time.monotonic()
+        self.error = describe(error)
+        self.failed_s = self._clock.time_ns() // 10**9
 
     def close(self) -> None:
         """End the thread after the calls that it has been given."""
@@ -90,32 +106,45 @@ class DataDisk:
     def _work(self) -> None:
         while item := self._calls.get():
             call, future = item
-            try:
-                future.set_result(call())
-            except Exception as error:  # noqa: BLE001 - the future's reader raises it
-                future.set_exception(error)
+            _complete(future, call)
             del item, call, future  # a record can have many megabytes
 
 
 class Copy:
-    """One file of the mirror. Only its disk's thread calls `append`."""
+    """One file of the mirror. Only its disk's thread calls the methods, which raise OSError."""
 
-    def __init__(self, disk: DataDisk, path: Path, header: Header, master_key: bytes) -> None:
+    def __init__(self, disk: DataDisk, header: Header, master_key: bytes) -> None:
         self.disk = disk
-        self.path = path
+        self.path = disk.path / DIRECTORY / name_of(header)
         self.header = header
         self.master_key = master_key
         self.cipher = Cipher(header, master_key)
+        self.has_old_key = False
+        """Whether an earlier master key has wrapped the copy's key."""
         self.size = HEADER_BYTES
+        self.written = HEADER_BYTES
+        """The end of the last write that was begun. Only another writer makes the file larger."""
         self.state_at = 0
         self.is_filled = False
-        """Whether everything has been sent to it, so that its next frames say it is complete."""
+        """Whether it has everything and was read back, so that its next frames say "complete"."""
         self.is_complete = False
         """Whether such a frame is durable."""
         self._is_broken = False
 
+    def create(self) -> None:
+        """Durably create the file with its header."""
+        self.disk.require_mounted()  # never write below a bare mount point
+        self._write(0, self.header.encode(), size=0)
+        self.disk.directory.sync()
+
+    def rewrap(self, master_key: bytes, entropy: Entropy) -> None:
+        """Make the copy open with a new master key, and no longer with the old one."""
+        header = self.header.rewrapped(self.master_key, master_key, entropy)
+        self._write(0, header.encode(), size=self.size)
+        self.header, self.master_key, self.has_old_key = header, master_key, True
+
     def append(self, make: Callable[..., Frame], entropy: Entropy) -> None:
-        """Durably append the frame that `make` returns for a `state_at`. Raises OSError."""
+        """Durably append the frame that `make` returns for a `state_at`."""
         if self._is_broken:
             raise Unavailable("an earlier write has failed")
         self._is_broken = True
@@ -123,14 +152,25 @@ class Copy:
         if isinstance(frame.record, StateChanges) and frame.record.groups is not None:
             frame = make(state_at=self.size)
         data = self.cipher.encode(frame, self.size, entropy)
-        file = RealFile(os.open(self.path, os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW))
-        try:
-            file.write_at(self.size, [data])
-            file.sync()
-        finally:
-            file.close()
+        self._write(self.size, data, size=self.size)
         self.size, self.state_at = self.size + len(data), frame.state_at
         self.is_complete, self._is_broken = frame.is_complete, False
+
+    def mark_outdated(self) -> None:
+        """Rename the file if its disk allows that, unless it has writes of another history."""
+        with suppress(OSError, CfsError):
+            with closing(self.disk.directory.open(self.path.name)) as file:
+                is_own = file.size() <= self.written
+            if is_own:
+                mark(self.disk.directory, self.path.name, OUTDATED)
+
+    def _write(self, offset: int, data: bytes, *, size: int) -> None:
+        with closing(self.disk.directory.open(self.path.name, create=not size)) as file:
+            if (actual := file.size()) != size:
+                raise Unavailable(f"{self.path} has {actual} bytes instead of {size}")
+            self.written = max(self.written, offset + len(data))
+            file.write_at(offset, [data])
+            file.sync()
 
 
 Receipt = dict[Copy, Future[None]]
@@ -151,10 +191,15 @@ class Copies:
         """Return this machine's time in seconds since 1970."""
         return self._clock.time_ns() // 10**9
 
-    def continue_after(self, position: tuple[int, int]) -> None:
-        """Make all further positions exceed one of an earlier run, whatever the clock says."""
+    @property
+    def run(self) -> int:
+        """The number of the present run."""
+        return self._position[0]
+
+    def continue_after(self, run: int) -> None:
+        """Make all further positions exceed those of an earlier run, whatever the clock says."""
         with self._lock:
-            self._position = max(self._position, (position[0] + 1, 0))
+            self._position = max(self._position, (run + 1, 0))
 
     def add(self, copy: Copy) -> None:
         """Send all further records to a copy."""
@@ -170,8 +215,14 @@ class Copies:
             if copy not in self.current:
                 return False
             self.current = tuple(other for other in self.current if other is not copy)
-            copy.disk.submit(partial(mark_outdated, copy.path))
+            copy.disk.submit(copy.mark_outdated)
             return True
+
+    def abandon(self, copy: Copy, error: BaseException) -> None:
+        """Remove a copy whose disk has failed. The next record tells the other copies."""
+        if self.remove(copy):
+            copy.disk.fail(error)
+            LOG.error("mirror_copy_lost", disk=str(copy.disk.path), error=copy.disk.error)
 
     def send(self, record: Record | None, only: tuple[Copy, ...] | None = None) -> Receipt:
         """Start to append a record to all copies, or to some of them."""
@@ -200,9 +251,8 @@ class Copies:
             if not any(errors.values()):
                 return
             for copy, error in errors.items():
-                if error is not None and self.remove(copy):
-                    copy.disk.fail(error)
-                    LOG.error("mirror_copy_lost", disk=str(copy.disk.path), error=copy.disk.error)
+                if error is not None:
+                    self.abandon(copy, error)
             receipt = self.send(None)
 
     def _await(self, receipt: Receipt) -> None:
@@ -216,11 +266,16 @@ class Copies:
             futures.wait(pending, deadline - time.monotonic(), futures.FIRST_COMPLETED)
 
 
-def mark_outdated(path: Path) -> None:
-    """Rename a copy, so that it is restored only on request. This works on a full disk too."""
-    with suppress(OSError, CfsError):
-        path.rename(path.with_suffix(OUTDATED))
-        sync_directory(path.parent)
+def describe(error: BaseException) -> str:
+    """Return the text of an error for a message."""
+    return plain(error) if isinstance(error, OSError) else str(error)
+
+
+def _complete(future: Future[_T], call: Callable[[], _T]) -> None:
+    try:
+        future.set_result(call())
+    except Exception as error:  # noqa: BLE001 - the future's reader raises it
+        future.set_exception(error)
 
 
 def _error_of(future: Future[None]) -> BaseException | None:

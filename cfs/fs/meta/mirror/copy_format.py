@@ -1,7 +1,7 @@
 """The file that holds one copy of a metadata mirror: a header, then encrypted frames.
 
-It is `DISK/metadata-mirror/NODE-COPY.current`, or `.outdated` once the node has gone on without it.
-Integers are little endian.
+It is `DISK/metadata-mirror/NODE-COPY.current`, or `.outdated` once the node has gone on without it,
+or `.rejected` once the operator has gone on from an earlier state. Integers are little endian.
 
     offset  size  header
          0     8  magic       "CFSMIRR" and a newline
@@ -26,11 +26,11 @@ frame before a valid one is damage. Records overwrite whatever they name, so the
 
 from __future__ import annotations
 
-import os
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 from cryptography.exceptions import InvalidTag
@@ -39,20 +39,22 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cfs.core import levels
 from cfs.core.errors import Corrupt
 from cfs.core.formats import CHECK_BYTES, Format, has_check, with_check
+from cfs.core.mirror.lineage import Tail
+from cfs.fs.meta.mirror.directory import DIRECTORY, MirrorDirectory, RealMirrorDirectory
 from cfs.net import wrapping
 from cfs.net.ports import Entropy
 
 _FORMAT = Format("a metadata mirror", "nothing is restored", levels=(levels.META_MIRROR,))
 VERSION = _FORMAT.version
-DIRECTORY = "metadata-mirror"
-CURRENT, OUTDATED = ".current", ".outdated"
+CURRENT, OUTDATED, REJECTED = SUFFIXES = ".current", ".outdated", ".rejected"
 _MAGIC = b"CFSMIRR\n"
 _HEADER = struct.Struct("<8sB16sQQQ16s61s")
 HEADER_BYTES = _HEADER.size + CHECK_BYTES
 _PREFIX = struct.Struct("<16sI")
 _OFFSET = struct.Struct("<Q")
 _ID_BYTES, _KEY_BYTES, _NONCE_BYTES = 16, 32, 12
-_SEARCH_BYTES = 1 << 20
+_SEARCH_BYTES = 64 << 10
+_BUFFER_BYTES = 1 << 20
 _PURPOSE = "key of a metadata mirror"
 
 
@@ -111,6 +113,46 @@ class Owner(NamedTuple):
     parent: int = 0
 
 
+class Reader:
+    """Reads a copy from the disk itself, past the page cache, and keeps no file open.
+
+    `run` executes each call to the disk. The size is that at the construction. Raises OSError.
+    """
+
+    def __init__(
+        self,
+        directory: MirrorDirectory,
+        name: str,
+        run: Callable[[Callable[[], Any]], Any] = lambda call: call(),
+    ) -> None:
+        self.path = directory.disk / DIRECTORY / name
+        self._directory = directory
+        self._run = run
+        self._buffer, self._buffer_at = b"", 0
+        self.size: int = run(self._measure)
+
+    def read(self, offset: int, length: int) -> bytes:
+        """Read a byte range; the result is short only at the end of the file."""
+        end = min(offset + length, self.size)
+        if offset < end and not self._buffer_at <= offset < end <= self._buffer_at + len(
+            self._buffer
+        ):
+            start = offset - offset % _BUFFER_BYTES
+            stop = min(end + -end % _BUFFER_BYTES, self.size)
+            self._buffer, self._buffer_at = self._run(lambda: self._fetch(start, stop)), start
+        return (
+            self._buffer[offset - self._buffer_at : end - self._buffer_at] if offset < end else b""
+        )
+
+    def _measure(self) -> int:
+        with closing(self._directory.open(self.path.name)) as file:
+            return file.size()
+
+    def _fetch(self, start: int, stop: int) -> bytes:
+        with closing(self._directory.open(self.path.name)) as file:
+            return file.read_stored(start, stop - start)
+
+
 class Header(NamedTuple):
     """The unencrypted beginning of a copy."""
 
@@ -127,16 +169,21 @@ class Header(NamedTuple):
         return cls(owner, now_s, entropy.random_bytes(_ID_BYTES), wrapped)
 
     @classmethod
-    def read(cls, path: Path) -> Header:
+    def read(cls, file: Reader) -> Header:
         """Read the header of a file. Raises Corrupt, Newer, OSError."""
-        with path.open("rb") as file:
-            data = file.read(HEADER_BYTES)
+        data = file.read(0, HEADER_BYTES)
         if len(data) < HEADER_BYTES or not data.startswith(_MAGIC) or not has_check(data):
-            raise Corrupt(f"the header of {path} is damaged")
+            raise Corrupt("its header is damaged")
         _, version, cluster_id, node_id, parent, *rest = _HEADER.unpack_from(data)
         if version != _FORMAT.version:
-            raise _FORMAT.later(version, str(path))
+            raise _FORMAT.later(version, str(file.path))
         return cls(Owner(cluster_id, node_id, parent), *rest)
+
+    def rewrapped(self, old_key: bytes, new_key: bytes, entropy: Entropy) -> Header:
+        """Return the header with its key wrapped by another master key."""
+        key = wrapping.unwrap(old_key, self.wrapped_key, purpose=_PURPOSE)
+        wrapped = wrapping.wrap(new_key, key, purpose=_PURPOSE, entropy=entropy)
+        return self._replace(wrapped_key=wrapped)
 
     def encode(self) -> bytes:
         """Return the header's bytes."""
@@ -156,60 +203,84 @@ class Cipher:
         body = nonce + self._aes.encrypt(nonce, _encode(frame), _OFFSET.pack(offset))
         return _PREFIX.pack(self._copy_id, len(body)) + body
 
-    def frame_at(self, descriptor: int, offset: int) -> tuple[Frame, int]:
+    def frame_at(self, file: Reader, offset: int) -> tuple[Frame, int]:
         """Return the frame at an offset, and its end. Raises Corrupt, OSError."""
-        prefix = os.pread(descriptor, _PREFIX.size, offset).ljust(_PREFIX.size, b"\0")
-        copy_id, length = _PREFIX.unpack(prefix)
-        start = offset + _PREFIX.size
-        fits = _NONCE_BYTES < length <= os.fstat(descriptor).st_size - start
-        if copy_id == self._copy_id and fits:
-            body = os.pread(descriptor, length, start)
-            try:
-                plain = self._aes.decrypt(
-                    body[:_NONCE_BYTES], body[_NONCE_BYTES:], _OFFSET.pack(offset)
-                )
-            except InvalidTag:
-                pass
-            else:
-                return _decode(plain), start + length
+        copy_id, length = _PREFIX.unpack(file.read(offset, _PREFIX.size).ljust(_PREFIX.size, b"\0"))
+        end = offset + _PREFIX.size + length
+        if (
+            copy_id == self._copy_id
+            and end <= file.size
+            and (frame := self._open(file, offset, end))
+        ):
+            return frame, end
         raise Corrupt(f"the frame at offset {offset} is damaged")
 
-    def last_frame(self, descriptor: int) -> tuple[Frame, int]:
-        """Return the last valid frame, and its end. Raises Corrupt if there is none; OSError."""
-        end = os.fstat(descriptor).st_size
-        while end > HEADER_BYTES:
-            start = max(HEADER_BYTES, end - _SEARCH_BYTES)
-            data = os.pread(descriptor, end - start + _ID_BYTES - 1, start)
-            found = len(data)
-            while (found := data.rfind(self._copy_id, 0, found)) >= 0:
-                try:
-                    return self.frame_at(descriptor, start + found)
-                except Corrupt:
-                    continue
-            end = start
-        raise Corrupt("it has no valid frame")
-
-    def frames(self, descriptor: int, end: int) -> Iterator[Frame]:
+    def frames(self, file: Reader, end: int) -> Iterator[Frame]:
         """Yield the frames up to an offset. Raises Corrupt, OSError."""
         offset = HEADER_BYTES
         while offset < end:
-            frame, offset = self.frame_at(descriptor, offset)
+            frame, offset = self.frame_at(file, offset)
             yield frame
 
+    def frames_backward(self, file: Reader) -> Iterator[tuple[Frame, int]]:
+        """Yield each valid frame with its end, beginning with the last. Raises OSError."""
+        end = file.size
+        while end > HEADER_BYTES:
+            start = max(HEADER_BYTES, end - _SEARCH_BYTES)
+            data = file.read(start, end - start + _ID_BYTES - 1)
+            found = len(data)
+            while (found := data.rfind(self._copy_id, 0, found)) >= 0:
+                with suppress(Corrupt):
+                    yield self.frame_at(file, start + found)
+            end = start
 
-def path_of(disk: Path, header: Header) -> Path:
-    """Return the path of a current copy on a data disk."""
-    return disk / DIRECTORY / f"{header.owner.node_id}-{header.copy_id.hex()[:16]}{CURRENT}"
+    def tail(self, file: Reader, offset: int) -> Tail:
+        """Classify the bytes after the last valid frame, which ends at `offset`. Raises OSError."""
+        prefix = file.read(offset, _PREFIX.size)
+        if len(prefix) < _PREFIX.size:
+            return Tail.CLEAN
+        copy_id, length = _PREFIX.unpack(prefix)
+        excess = offset + _PREFIX.size + length - file.size
+        if not excess or self._open(file, offset, file.size):
+            return Tail.ONE_FRAME
+        is_cut_off = excess > 0 and copy_id == self._copy_id
+        is_alone = is_cut_off and self._copy_id not in file.read(offset + 1, file.size)
+        return Tail.CLEAN if is_alone else Tail.UNREADABLE
+
+    def _open(self, file: Reader, offset: int, end: int) -> Frame | None:
+        body = file.read(offset + _PREFIX.size, end - offset - _PREFIX.size)
+        if len(body) <= _NONCE_BYTES:
+            return None
+        try:
+            plain = self._aes.decrypt(
+                body[:_NONCE_BYTES], body[_NONCE_BYTES:], _OFFSET.pack(offset)
+            )
+        except InvalidTag:
+            return None
+        return _decode(plain)
 
 
-def files_on(disk: Path, node_id: int | None = None) -> list[Path]:
-    """List the current and outdated copies on a data disk, of one process or all. OSError."""
-    try:
-        paths = sorted((disk / DIRECTORY).iterdir())
-    except FileNotFoundError:
-        return []
-    prefix = "" if node_id is None else f"{node_id}-"
-    return [p for p in paths if p.suffix in (CURRENT, OUTDATED) and p.name.startswith(prefix)]
+def name_of(header: Header) -> str:
+    """Return the file name of a current copy."""
+    return f"{header.owner.node_id}-{header.copy_id.hex()[:16]}{CURRENT}"
+
+
+def node_of(name: str) -> int | None:
+    """Return the id of the process whose copy has this file name; None for any other file."""
+    number = name.partition("-")[0]
+    return int(number) if number.isdecimal() and name.endswith(SUFFIXES) else None
+
+
+def files_on(disk: Path) -> list[Path]:
+    """List the copies on a data disk. Raises OSError."""
+    names = RealMirrorDirectory(disk).names()
+    return [disk / DIRECTORY / name for name in names if node_of(name) is not None]
+
+
+def mark(directory: MirrorDirectory, name: str, suffix: str) -> None:
+    """Durably give a copy another suffix, which works on a full disk too. Raises OSError."""
+    directory.rename(name, Path(name).stem + suffix)
+    directory.sync()
 
 
 _encode = msgspec.msgpack.encode

@@ -1,385 +1,530 @@
-"""Keeps enough complete copies of a mirror: chooses disks, and resumes, fills and deletes copies.
+"""Carries out the decisions of `cfs.core.mirror.machine` for the mirror of one process.
 
-* A start resumes the copies that are still equal to the node's state, before anything is
-  acknowledged. A restart therefore never leaves the metadata unprotected.
-* A copy is renewed when it has grown too large or too old, or the master key has changed. Its
-  successor is filled beside it, and it is deleted only when that one is complete.
-* An outdated copy is deleted only when a complete one exists, or the mirror is no longer needed.
+* A start first completes the node's log from a copy that has more of it. It then resumes the copies
+  that equal the node's state, before anything is acknowledged, so a restart opens no gap.
+* A new copy is read back and replayed before any of its frames says that it is complete.
 
 All methods block, and one thread at a time calls them.
 """
 
 from __future__ import annotations
 
-import os
-import shutil
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, Protocol, TypeVar, assert_never
+
+import lmdb
 
 from cfs.core.errors import CfsError, Corrupt, Refused, Unavailable
 from cfs.core.kv import ViewableStore
-from cfs.fs.disk import media
+from cfs.core.mirror import machine, proof
+from cfs.core.mirror.lineage import NO_LOG, Mark, Run, Tail, Verdict
 from cfs.fs.disk.port import Directory
-from cfs.fs.disk.whole import sync_directory
-from cfs.fs.meta.mirror import node_files
-from cfs.fs.meta.mirror.copies import Copies, Copy, DataDisk, mark_outdated
+from cfs.fs.disk.whole import StateFile
+from cfs.fs.display.escaping import quoted
+from cfs.fs.meta.mirror.copies import Copies, Copy, DataDisk, describe
 from cfs.fs.meta.mirror.copy_format import (
     CURRENT,
-    DIRECTORY,
-    HEADER_BYTES,
-    Cipher,
-    Frame,
+    OUTDATED,
+    REJECTED,
     Header,
     NodeFiles,
     Owner,
-    StateChanges,
-    files_on,
-    path_of,
+    Reader,
+    mark,
 )
+from cfs.fs.meta.mirror.ending import Readable, applied_of
+from cfs.fs.meta.mirror.history import History
+from cfs.fs.meta.mirror.replay import Replay
 from cfs.fs.meta.mirror.sources import MirroredLog, MirroredStore
-from cfs.fs.meta.state.group_record import META_PREFIX, decode_group
+from cfs.fs.meta.mirror.survey import MasterKey, Members, Survey
 from cfs.net.log import LOG
 from cfs.net.ports import Entropy, WallClock
 
-RETRY_S = 60.0
-"""How long a disk is avoided after it has failed."""
-RENEW_S = 7 * 86_400
-"""The age at which a copy is written again, which ends damage that no read has noticed."""
-SLACK_BYTES = 64 << 20
-"""A copy is renewed when it exceeds twice the size of the log and the state by this much."""
-SLACK_PARTS = 64
-"""The slack is at most this part of a disk, so that it leaves a small one's reserve alone."""
 STEP_S = 0.5
-"""How long one call of `tend` copies, so that it does not delay a shutdown."""
+"""How long one call works on a long task, so that it does not delay a shutdown."""
+_ERRORS = (CfsError, OSError, lmdb.Error)
+_T = TypeVar("_T")
 
 
-class Device(NamedTuple):
-    """The hardware under a directory."""
-
-    name: str
-    is_ssd: bool
-    size_bytes: int
+class MustRestore(Refused):
+    """The error that stops a node whose mirror is better than its own files."""
 
 
-def device_of(path: Path) -> Device:
-    """Return the device that holds a directory. Raises OSError."""
-    number = path.stat().st_dev
-    name, is_ssd = media.drive(number) or f"{number:x}", media.detect(number) == "ssd"
-    return Device(name, is_ssd, shutil.disk_usage(path).total)
+class Home(Protocol):
+    """The directory of a mirrored process, and its machine."""
+
+    path: Path
+    drives: frozenset[str]
+    history: StateFile
+
+    def list_disks(self) -> Mapping[str, str] | None:
+        """Return the paths of the data disks by id; None if they are unknown."""
+        ...
+
+    def open_disk(self, path: Path, disk_id: str) -> DataDisk:
+        """Return a data disk, without touching it."""
+        ...
+
+    def members(self) -> Members:
+        """Return the metadata processes of the cluster map."""
+        ...
+
+    def master_key(self) -> MasterKey:
+        """Return the master key; the last intact one if its file is damaged."""
+        ...
+
+    def files(self) -> dict[str, bytes] | None:
+        """Return the last intact contents of the small files; None if they never were intact."""
+        ...
+
+    def damage(self) -> list[str]:
+        """Describe the faults that the last calls of the other methods have met."""
+        ...
 
 
-class _Found(NamedTuple):
-    copy: Copy
-    last: Frame
-    last_write: StateChanges
+class Need(NamedTuple):
+    """The number of copies to keep, and the size of the log and the state."""
+
+    wanted: int
+    used_bytes: int
+    stores_history: bool
 
 
 class Mirror:
-    """The mirror of one metadata process, whose directory is `directory`.
+    """The mirror of one metadata process. Call `open_log`, then `resume`, then `tend` regularly.
 
-    `list_disks` returns the paths of the machine's data disks by id. `probe` returns the device of
-    such a disk, and raises CfsError or OSError if it is not mounted.
+    A node that `is_rebuilt` has been emptied by the operator, so it may be behind its copies.
     """
 
     def __init__(
         self,
-        directory: Path,
+        home: Home,
         owner: Owner,
         *,
         log: Directory,
         store: ViewableStore,
-        list_disks: Callable[[], Mapping[str, str]],
-        probe: Callable[[Path, str], Device],
-        master_key: Callable[[], bytes],
         clock: WallClock,
         entropy: Entropy,
+        is_rebuilt: bool = False,
     ) -> None:
         self._copies = Copies(clock, entropy)
         self.log = MirroredLog(log, self._copies)
         self.store = MirroredStore(store, self._copies)
-        self._directory = directory
+        self._home = home
         self._owner = owner
-        self._list_disks = list_disks
-        self._probe = probe
-        self._master_key = master_key
         self._entropy = entropy
-        self._own_device = device_of(directory).name
-        self._disks: dict[str, DataDisk] = {}
-        self._devices: dict[DataDisk, Device] = {}
-        self._swept: dict[DataDisk, float] = {}
-        """The disks without unused files, each with the time of its last failure before that."""
+        self._machine = machine.Machine(home.drives, is_rebuilt=is_rebuilt)
+        self._survey = Survey(owner, self._copies, home.open_disk)
+        self._history = History(home.history)
         self._files: NodeFiles | None = None
-        self._filling: tuple[Copy, ...] = ()
-        self._pieces: Iterator[None] = iter(())
+        self._task: Iterator[None] | None = None
+        self._kept: list[Path] = []
+        self._source_damage = ""
+        self._copy_damage: dict[Copy, str] = {}
 
     @property
     def complete(self) -> list[Path]:
-        """The disks that hold a complete, current copy. Never blocks."""
-        return sorted({copy.disk.path for copy in self._copies.current if copy.is_complete})
+        """The disks that hold a complete, current copy without known damage. Never blocks."""
+        return sorted({copy.disk.path for copy in self._sound()})
 
-    def resume(self, *, may_be_behind: bool) -> None:
-        """Continue the copies that match the node's state, and mark the others as outdated.
+    def open_log(self, open_log: Callable[[Directory], _T]) -> _T:
+        """Open the log, after restoring what its disk has lost or damaged. Raises Corrupt."""
+        self._look()
+        groups, runs = self.store.groups(), self._history.runs
+        sources = [
+            (disk, copy)
+            for disk, copy in self._current(groups)
+            if self.log.end != NO_LOG and (not runs or runs[-1].number == copy.ending.run)
+        ]
+        if any(not self.log.holds(copy.log_writes) for _, copy in sources):
+            self._restore_log(sources)
+        try:
+            return open_log(self.log)
+        except Corrupt:
+            if not self._restore_log(sources):
+                raise
+        return open_log(self.log)
 
-        Call this once, after the state has been reconciled with the log. Raises Refused if a copy
-        has later changes than the node, unless it `may_be_behind` because its peers will update it.
+    def resume(self, need: Need) -> None:
+        """Continue the copies that match the node's state. Raises MustRestore.
+
+        Call this after the state has been reconciled with the log.
         """
-        self._follow_disks()
-        groups, found = self.store.groups(), []
-        for disk in self._disks.values():
-            try:
-                self._devices[disk] = disk.run(partial(self._probe, disk.path, disk.disk_id))
-                found += disk.run(partial(self._find, disk))
-            except (CfsError, OSError) as error:
-                disk.fail(error)
-        for copy, last, last_write in found:
-            self._copies.continue_after(last.position)
-            if not may_be_behind and _is_ahead(last_write, groups):
-                raise Refused(
-                    f"the metadata mirror in {copy.path.parent} has later changes than "
-                    f"{self._directory}: move that directory away and run cfs node restore-meta; "
-                    f"to give those changes up, delete {DIRECTORY} on every data disk"
-                )
-        keys: set[bytes] = set()
-        for copy, _, last_write in found:
-            if groups in (last_write.groups, _groups_after(last_write)):
-                self._copies.add(copy)
-                keys.update(key for key, _ in last_write.changes)
-            else:
-                copy.disk.submit(partial(mark_outdated, copy.path))
-        if resumed := self._copies.current:
-            self.store.repair(sorted(keys))
-            for _ in self.log.fill(resumed):
-                pass
+        if need.wanted:
+            self._look()
+        groups = self.store.groups()
+        earlier = [copy.ending.run for _, copy in self._survey.readable()]
+        self._continue_after([*earlier, *(run.number for run in self._history.runs)])
+        self._history.begin(Run(self._copies.run, Mark(applied_of(groups), self.log.recovered_end)))
+        if need.wanted and Verdict.NEWER not in self._verdicts().values():
+            self._save_history(need)
+            self._resume(groups)
+        self._step(need, is_busy=True)
 
-    def tend(self, wanted: int, used_bytes: int) -> bool:
-        """Take one step towards `wanted` copies, and return whether another should follow at once.
-
-        `used_bytes` is the size of the log and the state. Raises Unavailable if there is no copy
-        because disks have failed, and the errors of reading the node's own files.
-        """
-        self._follow_disks()
-        if not wanted:
-            for copy in self._copies.current:
-                self._retire(copy)
-        elif not self._filling:
-            self._begin(wanted, used_bytes)
+    def tend(self, need: Need) -> bool:
+        """Take one step, and return whether another should follow at once. Raises MustRestore."""
+        self._look()
+        self._follow_key()
+        self._step(need, is_busy=self._task is not None)
         self._send_files()
-        self._continue()
-        if self.complete or not wanted:
-            self._sweep()
-        failed = [f"{disk.path}: {disk.error}" for disk in self._disks.values() if disk.error]
-        if wanted and failed and not self._copies.current:
-            raise Unavailable(
-                f"the metadata is on one disk only, because no data disk can hold its mirror: "
-                f"{'; '.join(failed)}"
+        if self._task is None:
+            return False
+        task, self._task = self._task, None
+        if advance(task):
+            self._task = task
+        return True
+
+    def problems(self, need: Need) -> list[str]:
+        """Describe what endangers the metadata or needs the operator."""
+        problems = [
+            f"{quoted(path)} is kept, because {self._survey.found[path].reason}: restore it with "
+            f"cfs node restore-meta, or give it up with cfs node discard-mirror {quoted(path)}"
+            for path in self._kept
+        ]
+        if not need.wanted or not self._survey.disks:
+            return problems
+        if not self._copies.current and (failed := self._survey.failures()):
+            problems.append(
+                "the metadata is on one disk only, because no data disk can hold its mirror: "
+                + "; ".join(failed)
             )
-        return bool(self._filling)
+        if self._machine.is_source_damaged:
+            problems.append(self._source_text())
+        return [*problems, *self._home.damage()]
+
+    def scrub(self) -> Iterator[None]:
+        """Read every complete copy back, pausing often. `tend` then renews the damaged ones."""
+        for copy in self._sound():
+            yield from self._check(copy)
+
+    def damaged_copies(self) -> list[str]:
+        """Describe the copies that have failed a check, and have not been replaced yet."""
+        self._copy_damage = {
+            c: d for c, d in self._copy_damage.items() if c in self._copies.current
+        }
+        return [f"{copy.path} is damaged: {damage}" for copy, damage in self._copy_damage.items()]
+
+    def repair(self) -> Iterator[None]:
+        """Repair the log and the state from a copy, pausing often. Raises Corrupt if that fails."""
+        for copy in self._sound():
+            if (yield from self._repair(copy)):
+                return
+        raise Corrupt("no copy of the mirror can repair it")
 
     def close(self) -> None:
         """End the disks' threads. Nothing may be written afterwards."""
-        for disk in self._disks.values():
-            disk.close()
+        self._survey.close()
 
-    def _follow_disks(self) -> None:
-        listed = self._list_disks()
-        for disk_id, disk in list(self._disks.items()):
-            if listed.get(disk_id) != str(disk.path):  # it was drained or replaced
-                for copy in self._copies.current:
-                    if copy.disk is disk:
-                        self._retire(copy)
-                self._devices.pop(disk, None)
-                self._swept.pop(disk, None)
-                self._disks.pop(disk_id).close()
-        for disk_id in sorted(listed.keys() - self._disks.keys(), key=listed.__getitem__):
-            self._disks[disk_id] = DataDisk(Path(listed[disk_id]), disk_id)
+    # --- the start
 
-    def _find(self, disk: DataDisk) -> list[_Found]:
-        """Read the ends of a disk's complete copies, and cut off torn frames. In its thread."""
-        found = []
-        for path in files_on(disk.path, self._owner.node_id):
-            with suppress(Corrupt), path.open("r+b") as file:
-                copy = Copy(disk, path, Header.read(path), self._master_key())
-                last, copy.size = copy.cipher.last_frame(file.fileno())
-                self._copies.continue_after(last.position)
-                if path.suffix == CURRENT and last.is_complete and copy.header.owner == self._owner:
-                    record = copy.cipher.frame_at(file.fileno(), last.state_at)[0].record
-                    assert isinstance(record, StateChanges)
-                    file.truncate(copy.size)
-                    copy.state_at, copy.is_filled, copy.is_complete = last.state_at, True, True
-                    found.append(_Found(copy, last, record))
-        return found
-
-    def _begin(self, wanted: int, used_bytes: int) -> None:
-        """Start to fill the copies that are missing or due for renewal."""
-        key, now_s = self._master_key(), self._copies.now_s()
-        holders = {copy.disk: copy for copy in self._copies.current}
-        for copy in self._copies.current:
-            if holders[copy.disk] is not copy:  # a crash has interrupted its renewal
-                self._retire(copy)
-        due = [
-            disk
-            for disk, copy in holders.items()
-            if copy.size > 2 * used_bytes + _slack_of(self._devices[disk])
-            or copy.master_key != key
-            or abs(now_s - copy.header.created_s) > RENEW_S
+    def _current(self, groups: Mapping[bytes, bytes]) -> list[tuple[DataDisk, Readable]]:
+        """Return the complete copies with the node's state that it has not gone on without."""
+        copies = self._survey.readable()
+        witnesses = [copy.witness for _, copy in copies if copy.path.suffix != REJECTED]
+        return [
+            (disk, copy)
+            for disk, copy in copies
+            if copy.last.is_complete and copy.matches(groups)
+            if not proof.is_outdated(copy.witness, witnesses)
         ]
-        created = [self._create(disk, key) for disk in due if _may_try(disk)]
-        for disk in self._spare_disks() if len(holders) < wanted else ():
-            used = {self._own_device, *(self._devices[holder].name for holder in holders)}
-            if len(holders) < wanted and self._devices[disk].name not in used:
-                created.append(new := self._create(disk, key))
-                holders |= {disk: new} if new else {}
-        self._filling = tuple(filter(None, created))
-        for copy in self._filling:
+
+    def _restore_log(self, sources: list[tuple[DataDisk, Readable]]) -> bool:
+        for disk, copy in sources:
+            try:
+                file = Reader(disk.directory, copy.path.name, disk.run)
+                replay = Replay(copy.cipher, file, copy.end)
+                _finish(replay.check())
+                if not replay.damage and not self.log.contradicts(replay.segments):
+                    _finish(self.log.repair(replay, is_open=False))
+                    LOG.warning("log_restored_from_mirror", copy=str(copy.path))
+                    return True
+            except (CfsError, OSError) as error:
+                LOG.warning("log_not_restored", copy=str(copy.path), error=describe(error))
+        return False
+
+    def _continue_after(self, runs: list[int]) -> bool:
+        """Raise this run's number above others, as a restore needs; return whether it rose."""
+        if is_behind := any(run >= self._copies.run for run in runs):
+            # The gap keeps the number apart from those that a lost history has chosen.
+            self._copies.continue_after(max(runs) + int.from_bytes(self._entropy.random_bytes(2)))
+        return is_behind
+
+    def _resume(self, groups: Mapping[bytes, bytes]) -> None:
+        key = self._home.master_key()
+        resumed: dict[Copy, Readable] = {}
+        for disk, found in sorted(self._current(groups), key=lambda pair: pair[1].header.created_s):
+            if found.ending.tail is Tail.UNREADABLE or not self.log.holds(found.log_writes):
+                continue
+            copy = Copy(disk, found.header, key.key)
+            try:
+                disk.run(partial(_truncate, copy, found.end))
+            except (CfsError, OSError) as error:
+                disk.fail(error)
+                continue
+            copy.size, copy.written, copy.state_at = found.end, found.end, found.last.state_at
+            copy.is_filled = copy.is_complete = True
+            copy.has_old_key = found.header.created_s < key.since_s <= self._copies.now_s()
+            self._survey.remember(copy)
             self._copies.add(copy)
-        if self._filling:
-            self._files, self._pieces = None, self._fill(self._filling)
+            resumed[copy] = found
+        if resumed:
+            self._send_files()
+            self.store.resend(
+                sorted({k for f in resumed.values() for k, _ in f.last_write.changes})
+            )
+            start = min(found.ending.possible.log for found in resumed.values())
+            _finish(self.log.fill(tuple(resumed), start))
 
-    def _spare_disks(self) -> list[DataDisk]:
-        """Return the working disks without a copy, SSDs first."""
-        holders = {copy.disk for copy in self._copies.current}
-        spare = []
-        for disk in self._disks.values():
-            if disk not in holders and _may_try(disk):
+    # --- each round
+
+    def _look(self) -> None:
+        if (listed := self._home.list_disks()) is not None:
+            self._history.disks = dict(listed)
+        self._survey.refresh(self._history.disks, self._home.master_key(), self._home.members())
+
+    def _save_history(self, need: Need) -> None:
+        if need.stores_history and (need.wanted or len(self._history.runs) > 1):
+            with suppress(OSError):  # a node with a full disk still needs its mirror
+                self._history.save()
+
+    def _verdicts(self) -> dict[Path, Verdict]:
+        return {
+            path: self._survey.verdict(found, self._history.runs, self._applied)
+            for path, found in self._survey.found.items()
+        }
+
+    def _applied(self) -> dict[int, int]:
+        return applied_of(self.store.groups())
+
+    def _sound(self) -> list[Copy]:
+        return [c for c in self._copies.current if c.is_complete and c not in self._copy_damage]
+
+    def _follow_key(self) -> None:
+        """Let the new master key open the copies at once, since their renewal may take long."""
+        key = self._home.master_key().key
+        for copy in self._copies.current:
+            if copy.master_key != key:
                 try:
-                    if disk.error or disk not in self._devices:
-                        self._devices[disk] = disk.run(
-                            partial(self._probe, disk.path, disk.disk_id)
-                        )
-                    disk.error = ""
-                    spare.append(disk)
+                    copy.disk.run(partial(copy.rewrap, key, self._entropy))
                 except (CfsError, OSError) as error:
-                    disk.fail(error)
-        return sorted(spare, key=lambda disk: not self._devices[disk].is_ssd)
-
-    def _create(self, disk: DataDisk, key: bytes) -> Copy | None:
-        header = Header.new(self._owner, key, self._copies.now_s(), self._entropy)
-        path = path_of(disk.path, header)
-
-        def create() -> None:
-            self._probe(disk.path, disk.disk_id)  # never write below a bare mount point
-            path.parent.mkdir(mode=0o700, exist_ok=True)
-            self._delete_unused(disk, keep_complete=not self.complete)
-            with open(path, "xb", opener=partial(os.open, mode=0o600)) as file:
-                file.write(header.encode())
-            sync_directory(path.parent)
-            sync_directory(disk.path)
-
-        try:
-            disk.run(create)
-        except (CfsError, OSError) as error:
-            disk.fail(error)
-            return None
-        return Copy(disk, path, header, key)
-
-    def _fill(self, targets: tuple[Copy, ...]) -> Iterator[None]:
-        yield from self.store.fill(targets)
-        yield from self.log.fill(targets)
-        self.store.repair((), targets)
-        for copy in targets:
-            copy.is_filled = True
-        self._copies.wait(self._copies.send(None))
-        for copy in targets:
-            if copy in self._copies.current:
-                LOG.info("mirror_copy_complete", disk=str(copy.disk.path), bytes=copy.size)
-                copy.disk.error = ""
-                for old in self._copies.current:
-                    if old.disk is copy.disk and old is not copy:
-                        self._retire(old)
-        self._swept.clear()
-
-    def _continue(self) -> None:
-        deadline, is_unfinished = time.monotonic() + STEP_S, False
-        try:
-            while any(copy in self._copies.current for copy in self._filling):
-                next(self._pieces)
-                if is_unfinished := time.monotonic() >= deadline:
-                    return
-        except StopIteration:
-            pass
-        finally:
-            if not is_unfinished:
-                for copy in self._filling:
-                    if not copy.is_complete:
-                        self._retire(copy)
-                self._filling, self._pieces = (), iter(())
+                    self._copies.abandon(copy, error)
+                    self._copies.wait(self._copies.send(None))
 
     def _send_files(self) -> None:
-        if self._copies.current:
-            disks = {disk_id: str(disk.path) for disk_id, disk in self._disks.items()}
-            if (files := NodeFiles(node_files.read(self._directory), disks)) != self._files:
+        if (contents := self._home.files()) is not None and self._copies.current:
+            holders = {copy.disk for copy in self._copies.current}
+            files = NodeFiles(contents, self._survey.paths(also=holders))
+            if files != self._files:
                 self._copies.wait(self._copies.send(files))
                 self._files = files
 
+    def _step(self, need: Need, *, is_busy: bool) -> None:
+        verdicts, disks = self._verdicts(), dict(self._survey.states())
+        live = {str(copy.path): copy for copy in self._copies.current}
+        observed = machine.Observed(
+            now_s=self._copies.now_s(),
+            wanted=need.wanted,
+            used_bytes=need.used_bytes,
+            disks=tuple(disks.values()),
+            live=tuple(map(_describe_live, live.values())),
+            stored=tuple(
+                machine.Stored(str(p), v, p.suffix == CURRENT) for p, v in verdicts.items()
+            ),
+            is_busy=is_busy,
+        )
+        self._kept = [path for path, verdict in verdicts.items() if verdict is Verdict.UNKNOWN]
+        for effect in self._machine.step(observed):
+            self._apply(effect, live, {d.path: disk for disk, d in disks.items() if d.is_listed})
+        if self._continue_after([copy.ending.run for _, copy in self._survey.readable()]):
+            self._history.renumber(self._copies.run)
+        self._save_history(need)
+
+    def _apply(
+        self, effect: machine.Effect, live: dict[str, Copy], disks: dict[str, DataDisk]
+    ) -> None:
+        match effect:
+            case machine.Stop():
+                raise MustRestore(self._stop_text(effect))
+            case machine.Outdate(path) | machine.Reject(path):
+                found = self._survey.found[Path(path)]
+                suffix = OUTDATED if isinstance(effect, machine.Outdate) else REJECTED
+                _change(found.disk, partial(mark, found.disk.directory, found.path.name, suffix))
+            case machine.Delete(path):
+                found = self._survey.found[Path(path)]
+                _change(found.disk, partial(_delete, found.disk, found.path))
+            case machine.Retire(path):
+                self._retire(live[path])
+            case machine.Fill(paths):
+                self._task = self._fill([disks[path] for path in paths])
+            case machine.Check(path):
+                self._task = self._prove(live[path])
+            case machine.Repair(path):
+                self._task = self._repair(live[path])
+            case _:
+                assert_never(effect)
+
     def _retire(self, copy: Copy) -> None:
-        """Stop to write a copy that is not needed any more, and delete it."""
         self._copies.remove(copy)
-        copy.disk.submit(partial(_delete, copy.path))
+        self._copies.wait(self._copies.send(None))
+        _change(copy.disk, partial(_delete, copy.disk, copy.path.with_suffix(OUTDATED)))
 
-    def _sweep(self) -> None:
-        for disk in self._disks.values():
-            if self._swept.get(disk) != disk.failed_at and _may_try(disk):
-                try:
-                    disk.run(partial(self._delete_unused, disk, keep_complete=False))
-                    self._swept[disk] = disk.failed_at
-                except (CfsError, OSError) as error:
-                    disk.fail(error)
+    # --- tasks
 
-    def _delete_unused(self, disk: DataDisk, *, keep_complete: bool) -> None:
-        """Delete this process's files that are not in use. Runs in the disk's thread."""
-        used = {copy.path for copy in self._copies.current}
-        for path in files_on(disk.path, self._owner.node_id):
-            if path in used or self._is_foreign(path):
-                continue
-            if keep_complete and self._may_be_complete(path):
-                mark_outdated(path)
-            else:
-                _delete(path)
-
-    def _is_foreign(self, path: Path) -> bool:
+    def _fill(self, disks: list[DataDisk]) -> Iterator[None]:
+        if self._home.files() is None:
+            raise Unavailable("; ".join(self._home.damage()))
+        targets = tuple(filter(None, map(self._create, disks)))
+        self._files = None
         try:
-            return Header.read(path).owner.cluster_id != self._owner.cluster_id
-        except Corrupt:
-            return False
+            self._send_files()
+            for source in (self.store, self.log):
+                for _ in source.fill(targets):
+                    if not any(copy in self._copies.current for copy in targets):
+                        return
+                    yield
+            self.store.resend((), targets)
+            for copy in targets:
+                if (yield from self._prove(copy)):
+                    copy.is_filled = True
+                    self._copies.wait(self._copies.send(None))
+                    self._machine.step(machine.SourceChecked(is_intact=True))
+                    LOG.info("mirror_copy_complete", disk=str(copy.disk.path), bytes=copy.size)
+        except _ERRORS as error:
+            self._blame_source(describe(error))
+        finally:
+            for copy in targets:
+                if not copy.is_filled:
+                    self._copies.remove(copy)
 
-    def _may_be_complete(self, path: Path) -> bool:
+    def _create(self, disk: DataDisk) -> Copy | None:
+        key = self._home.master_key().key
+        copy = Copy(disk, Header.new(self._owner, key, self._copies.now_s(), self._entropy), key)
+        self._survey.remember(copy)
         try:
-            cipher = Cipher(Header.read(path), self._master_key())
-            with path.open("rb") as file:
-                return cipher.last_frame(file.fileno())[0].is_complete
-        except Corrupt:
-            return path.stat().st_size > HEADER_BYTES  # it may need an earlier master key
+            disk.run(copy.create)
+        except (CfsError, OSError) as error:
+            disk.fail(error)
+            return None
+        self._copies.add(copy)
+        return copy
+
+    def _prove(self, copy: Copy) -> Generator[None, None, bool]:
+        if is_intact := (yield from self._check(copy)) is not None:
+            self._machine.step(machine.Checked(str(copy.path), is_intact=True))
+        return is_intact
+
+    def _check(self, copy: Copy) -> Generator[None, None, Replay | None]:
+        """Read a copy back, report any damage, and return its contents if they are intact."""
+        log_end = self.log.end
+        self._copies.wait(self._copies.send(None))
+        end = copy.size
+        try:
+            file = Reader(copy.disk.directory, copy.path.name, copy.disk.run)
+            replay = Replay(copy.cipher, file, end)
+            for _ in replay.check():
+                if copy not in self._copies.current:
+                    return None
+                yield
+        except (CfsError, OSError) as error:
+            damage = describe(error)
+            if not copy.is_filled:
+                self._copies.abandon(copy, error)
+        else:
+            is_short = replay.log_end < min(log_end, self.log.end)
+            if not (damage := replay.damage or "the end of the log is missing" * is_short):
+                return replay
+            if not copy.is_filled:
+                self._blame_source(damage)
+        if copy.is_filled and copy in self._copies.current:
+            LOG.error("mirror_copy_damaged", copy=str(copy.path), error=damage)
+            self._copy_damage[copy] = damage
+            self._machine.step(machine.Checked(str(copy.path), is_intact=False))
+        return None
+
+    def _repair(self, copy: Copy) -> Generator[None, None, bool]:
+        with self.store.watching() as changed:
+            if (replay := (yield from self._check(copy))) is None:
+                return False
+            try:
+                yield from self.log.repair(replay, is_open=True)
+                yield from self.store.repair(replay, changed)
+            except _ERRORS as error:
+                self._blame_source(describe(error))
+                return False
+        LOG.warning("metadata_repaired_from_mirror", copy=str(copy.path))
+        self._machine.step(machine.SourceChecked(is_intact=True))
+        return True
+
+    def _blame_source(self, damage: str) -> None:
+        LOG.error("mirror_source_damaged", directory=str(self._home.path), error=damage)
+        self._source_damage = damage
+        self._machine.step(machine.SourceChecked(is_intact=False))
+
+    # --- messages
+
+    def _source_text(self) -> str:
+        action = (
+            "stop the node, move that directory away, and run cfs node restore-meta"
+            if self._sound()
+            else "take a metadata backup if that still works, and check the disk"
+        )
+        return f"the metadata in {self._home.path} is damaged ({self._source_damage}): {action}"
+
+    def _stop_text(self, stop: machine.Stop) -> str:
+        if not stop.is_newer:
+            return self._source_text()
+        newer = [path for path, verdict in self._verdicts().items() if verdict is Verdict.NEWER]
+        found = self._survey.found.get(Path(stop.path))
+        is_locked = found is not None and found.readable is None
+        return (
+            f"the metadata mirror in {Path(stop.path).parent} has later changes than "
+            f"{self._home.path}{', or its master.key is damaged' * is_locked}: move that directory "
+            "away and run cfs node restore-meta; to give those changes up, run cfs node "
+            f"discard-mirror {' '.join(map(quoted, newer))}"
+        )
 
 
-def _slack_of(device: Device) -> int:
-    return min(SLACK_BYTES, device.size_bytes // SLACK_PARTS)
+def advance(task: Iterator[None]) -> bool:
+    """Run a task for up to `STEP_S`, and return whether it is unfinished."""
+    deadline = time.monotonic() + STEP_S
+    return any(time.monotonic() >= deadline for _ in task)
 
 
-def _may_try(disk: DataDisk) -> bool:
-    return not disk.error or time.monotonic() >= disk.failed_at + RETRY_S
+def _finish(task: Iterator[None]) -> None:
+    for _ in task:
+        pass
 
 
-def _groups_after(write: StateChanges) -> dict[bytes, bytes]:
-    changed = {key: value for key, value in write.changes if key.startswith(META_PREFIX)}
-    return {key: value for key, value in {**(write.groups or {}), **changed}.items() if value}
-
-
-def _is_ahead(write: StateChanges, groups: Mapping[bytes, bytes]) -> bool:
-    """Return whether a group had applied more, even before a copy's last write, than it has now."""
-    if not groups:  # as after the loss of the log, or of the state
-        return bool(write.groups and _groups_after(write))
-    return any(
-        decode_group(record).applied > decode_group(groups[key]).applied
-        for key, record in (write.groups or {}).items()
-        if key in groups
+def _describe_live(copy: Copy) -> machine.Live:
+    return machine.Live(
+        path=str(copy.path),
+        disk=str(copy.disk.path),
+        size=copy.size,
+        created_s=copy.header.created_s,
+        is_complete=copy.is_complete,
+        has_old_key=copy.has_old_key,
     )
 
 
-def _delete(path: Path) -> None:
-    for each in files_on(path.parent.parent):
-        if each.stem == path.stem:
-            each.unlink(missing_ok=True)
+def _change(disk: DataDisk, call: Callable[[], None]) -> None:
+    """Rename or remove a file. The next round sees whether that has worked."""
+    try:
+        disk.run(call)
+    except FileNotFoundError:
+        return
+    except (CfsError, OSError) as error:
+        disk.fail(error)
+
+
+def _delete(disk: DataDisk, path: Path) -> None:
+    disk.directory.remove(path.name)
+    LOG.info("mirror_copy_deleted", copy=str(path))
+
+
+def _truncate(copy: Copy, size: int) -> None:
+    with closing(copy.disk.directory.open(copy.path.name)) as file:
+        file.truncate(size)

@@ -2,32 +2,41 @@
 
 Each can also copy its whole contents, piece by piece, while it is in use. A piece is read and sent
 under the lock that writes take, so a copy gets the piece and later changes in the right order.
+
+An existing copy gets only what the node writes, and nothing that is read from its disk: the sizes
+of the segments, for one, are kept in memory. Each can be repaired from a replayed copy.
 """
 
 from __future__ import annotations
 
 import errno
 import threading
-from collections.abc import Iterable, Iterator
-from contextlib import closing
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
 from typing import Any
 
-from cfs.core.errors import NoSpace
+from cfs.core.errors import Corrupt, NoSpace
 from cfs.core.kv import ViewableStore
+from cfs.core.mirror.lineage import NO_LOG, LogEnd
 from cfs.fs.disk.port import Directory, File
 from cfs.fs.disk.real import RealFile
 from cfs.fs.meta.mirror.copies import Copies, Copy, Receipt
 from cfs.fs.meta.mirror.copy_format import LogSizes, LogWrite, Record, StateChanges
+from cfs.fs.meta.mirror.ending import applied_of
+from cfs.fs.meta.mirror.replay import Replay, segment_reader
 from cfs.fs.meta.state.group_record import META_PREFIX
+from cfs.fs.meta.state.snapshot import check_digest
 
 PIECE_BYTES = 512 << 10
 """The size of a copied piece. A client's sync can wait behind one."""
+STRAY_KEYS = 100
+"""A repair gives up after it has removed this many keys that damage has made up."""
 _SEGMENT = "wal-"
 _BEYOND_ALL_KEYS = b"\xff" * 512
 
 
 class MirroredLog:
-    """The directory of a write-ahead log; implements `Directory`.
+    """The directory of a write-ahead log; implements `Directory`. Raises OSError.
 
     A change of a segment is sent at once, and awaited by the next sync, so that all disks work at
     the same time.
@@ -38,65 +47,150 @@ class MirroredLog:
         self.copies = copies
         self._directory = directory
         self._unsynced: Receipt = {}
+        self._sizes: dict[str, int] = {}
+        for name in directory.names():
+            if name.startswith(_SEGMENT):
+                with closing(directory.open(name)) as file:
+                    self._sizes[name] = file.size()
+        self.end = self._find_end()
+        """The end of the log. It may be lower after writes without any copy."""
+        self._first_write_at: LogEnd | None = None
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._directory, name)
 
+    @property
+    def recovered_end(self) -> LogEnd:
+        """The end of the log after its torn tail was cut, and before this run wrote to it."""
+        return self._first_write_at or self.end
+
     def open(self, name: str, *, create: bool = False) -> Any:
         """Open a file. Only segments are mirrored: the other files are temporary."""
         file = self._directory.open(name, create=create)
-        return _Segment(self, name, file) if name.startswith(_SEGMENT) else file
+        if not name.startswith(_SEGMENT):
+            return file
+        if create:
+            with self.lock:
+                self._sizes.setdefault(name, 0)
+        return _Segment(self, name, file)
 
     def remove(self, name: str) -> None:
         """Remove a file."""
         with self.lock:
             self._directory.remove(name)
-            if name.startswith(_SEGMENT):
-                self.send_sizes()
+            if self._sizes.pop(name, None) is not None:
+                self._send(LogSizes(dict(self._sizes)))
 
     def sync(self) -> None:
         """Make the directory entries durable, also in the copies."""
         self._directory.sync()
         self.wait()
 
-    def send(self, record: Record) -> None:
-        """Send a change to all copies. The caller holds the lock."""
-        self._unsynced = self.copies.send(record)
-
-    def send_sizes(self) -> None:
-        """Send the names and sizes of all segments. The caller holds the lock."""
+    def written(self, name: str, offset: int, parts: list[bytes | memoryview]) -> None:
+        """Pass a segment's write on. The caller holds the lock."""
+        self._sizes[name] = max(self._sizes[name], offset + sum(map(len, parts)))
+        self._first_write_at, self.end = self.recovered_end, (name, offset)
         if self.copies.current:
-            self.send(LogSizes(self._sizes()))
+            write = _write_of(name, offset, b"".join(parts))
+            self.end = name, offset + len(write.data)
+            self._send(write)
+
+    def truncated(self, name: str, size: int) -> None:
+        """Pass a segment's new size on. The caller holds the lock."""
+        self._sizes[name] = size
+        if (name, size) < self.end:
+            self.end = self._find_end()
+        self._send(LogSizes(dict(self._sizes)))
 
     def wait(self) -> None:
         """Block until the changes sent so far are durable."""
         self.copies.wait(self._unsynced)
 
-    def fill(self, targets: tuple[Copy, ...]) -> Iterator[None]:
-        """Copy all segments, pausing after each piece."""
+    def fill(self, targets: tuple[Copy, ...], start: LogEnd = NO_LOG) -> Iterator[None]:
+        """Copy the log from `start` on, pausing after each piece."""
         with self.lock:
-            sizes = self._sizes()
+            sizes = {name: size for name, size in sorted(self._sizes.items()) if name >= start[0]}
         for name, size in sizes.items():
-            for offset in range(0, size, PIECE_BYTES):
+            for offset in range(start[1] if name == start[0] else 0, size, PIECE_BYTES):
                 with self.lock:
-                    if name not in self._directory.names():
+                    if (length := min(PIECE_BYTES, self._sizes.get(name, 0) - offset)) <= 0:
                         break
-                    with closing(self._directory.open(name)) as file:
-                        data = file.pread(offset, PIECE_BYTES)
+                    data = self._read(name, offset, length)
                     receipt = self.copies.send(_write_of(name, offset, data), targets)
                 self.copies.wait(receipt)
                 yield
         with self.lock:
-            receipt = self.copies.send(LogSizes(self._sizes()), targets)
+            receipt = self.copies.send(LogSizes(dict(self._sizes)), targets)
         self.copies.wait(receipt)
 
-    def _sizes(self) -> dict[str, int]:
-        sizes = {}
-        for name in self._directory.names():
-            if name.startswith(_SEGMENT):
-                with closing(self._directory.open(name)) as file:
-                    sizes[name] = file.size()
-        return sizes
+    def holds(self, writes: Iterable[LogWrite]) -> bool:
+        """Return whether the disk has these writes, apart from those to removed segments."""
+        oldest = min(self._sizes, default="")
+        return all(w.name < oldest or self._has(w.name, w.offset, w.data) for w in writes)
+
+    def contradicts(self, segments: Mapping[str, bytearray]) -> bool:
+        """Return whether a valid part of the log differs from a copy's, so that it is no damage."""
+        for name in segments.keys() & self._sizes.keys():
+            with suppress(OSError):
+                own = self._read(name, 0, self._sizes[name])
+                reader = segment_reader(name, own)
+                with suppress(Corrupt):
+                    for _ in reader.batches():
+                        pass
+                if not own.startswith(segments[name].rstrip(b"\0")[: reader.whole_bytes]):
+                    return True
+        return False
+
+    def repair(self, replay: Replay, *, is_open: bool) -> Iterator[None]:
+        """Durably overwrite the pieces that differ from a copy's, pausing after each.
+
+        An open log has gone on meanwhile. Raises Corrupt if the file that it writes is missing.
+        """
+        end = replay.log_end
+        for name, data in sorted(replay.segments.items()):
+            for offset in range(0, len(data), PIECE_BYTES):
+                with self.lock:
+                    if is_open and name not in self._sizes:
+                        break
+                    piece = bytes(data[offset : offset + PIECE_BYTES])
+                    if name >= end[0] and self.end != end:  # later writes may cover its zeroes
+                        piece = piece[: max(0, end[1] - offset) if name == end[0] else 0]
+                    if piece and not self._has(name, offset, piece):
+                        self._overwrite(name, offset, piece, is_open=is_open)
+                yield
+        if not is_open:
+            self.end = self._find_end()
+
+    def _overwrite(self, name: str, offset: int, piece: bytes, *, is_open: bool) -> None:
+        if is_open and name == max(self._sizes) and name not in self._directory.names():
+            raise Corrupt(f"{name} has been removed")
+        with closing(self._directory.open(name, create=True)) as file:
+            file.write_at(offset, [piece])
+            file.sync()
+        self._directory.sync()
+        self._sizes[name] = max(self._sizes.get(name, 0), offset + len(piece))
+
+    def _send(self, record: Record) -> None:
+        if self.copies.current:
+            self._unsynced = self.copies.send(record)
+
+    def _read(self, name: str, offset: int, length: int) -> bytes:
+        with closing(self._directory.open(name)) as file:
+            return file.read_stored(offset, length)
+
+    def _has(self, name: str, offset: int, data: bytes) -> bool:
+        try:
+            return self._read(name, offset, len(data)) == data
+        except OSError:
+            return False
+
+    def _find_end(self) -> LogEnd:
+        for name, size in sorted(self._sizes.items(), reverse=True):
+            for offset in reversed(range(0, size, PIECE_BYTES)):
+                with suppress(OSError):  # the range of a failed sync is unreadable
+                    if data := self._read(name, offset, PIECE_BYTES).rstrip(b"\0"):
+                        return name, offset + len(data)
+        return NO_LOG
 
 
 class _Segment:
@@ -118,13 +212,12 @@ class _Segment:
     def write_at(self, offset: int, parts: list[bytes | memoryview]) -> None:
         with self._log.lock:
             self._file.write_at(offset, parts)
-            if self._log.copies.current:
-                self._log.send(_write_of(self._name, offset, b"".join(parts)))
+            self._log.written(self._name, offset, parts)
 
     def truncate(self, size: int) -> None:
         with self._log.lock:
             self._file.truncate(size)
-            self._log.send_sizes()
+            self._log.truncated(self._name, size)
 
     def sync(self) -> None:
         self._file.sync()
@@ -135,35 +228,38 @@ class MirroredStore:
     """The store of the applied state; implements `ViewableStore`.
 
     The copies get a write before the store does. After a crash they can therefore differ from it
-    only in the keys of their last write, which `repair` sends again.
+    only in the keys of their last write, which `resend` sends again.
     """
 
     def __init__(self, store: ViewableStore, copies: Copies) -> None:
         self._store = store
         self._copies = copies
         self._lock = threading.RLock()
+        self._changed: list[set[bytes]] = []
         self.get, self.scan, self.view = store.get, store.scan, store.view
         self.bytes_used, self.is_low, self.close = store.bytes_used, store.is_low, store.close
 
     def write(self, changes: Iterable[tuple[bytes, bytes | None]], *, sync: bool) -> None:
         """Apply puts and deletes atomically."""
         with self._lock:
+            changes = list(changes)
+            for keys in self._changed:
+                keys.update(key for key, _ in changes)
             if not self._copies.current:
                 self._store.write(changes, sync=sync)
                 return
-            changes = list(changes)
             self._copies.wait(self._copies.send(StateChanges(changes, self.groups())))
             try:
                 self._store.write(changes, sync=True)
             except NoSpace:
-                self.repair(key for key, _ in changes)
+                self.resend(key for key, _ in changes)
                 raise
 
     def groups(self) -> dict[bytes, bytes]:
         """Return the group records, whose indexes and digests identify the store's contents."""
         return dict(self._store.scan(META_PREFIX, _BEYOND_ALL_KEYS))
 
-    def repair(self, keys: Iterable[bytes], targets: tuple[Copy, ...] | None = None) -> None:
+    def resend(self, keys: Iterable[bytes], targets: tuple[Copy, ...] | None = None) -> None:
         """Send the store's values of some keys, and its group records."""
         with self._lock:
             record = StateChanges([(key, self._store.get(key)) for key in keys], self.groups())
@@ -180,6 +276,51 @@ class MirroredStore:
             self._copies.wait(receipt)
             start = piece[-1][0] + b"\0"
             yield
+
+    @contextmanager
+    def watching(self) -> Iterator[set[bytes]]:
+        """Collect the keys that are written from now on. The copies have all earlier writes."""
+        keys: set[bytes] = set()
+        with self._lock:
+            self._changed.append(keys)
+        try:
+            yield keys
+        finally:
+            with self._lock:
+                self._changed = [other for other in self._changed if other is not keys]
+
+    def repair(self, replay: Replay, changed: set[bytes]) -> Iterator[None]:
+        """Write a copy's records where they differ and have not `changed` since. Raises Corrupt."""
+        for batch in replay.records():
+            with self._lock:
+                if wrong := [(k, v) for k, v in batch if k not in changed and not self._has(k, v)]:
+                    self._store.write(wrong, sync=True)
+            yield
+        for group in applied_of(self.groups()):
+            for _ in range(STRAY_KEYS):
+                if not self._remove_stray_key(group, changed):
+                    break
+                yield
+            else:
+                raise Corrupt(f"group {group} has too many damaged keys")
+
+    def _remove_stray_key(self, group: int, changed: set[bytes]) -> bool:
+        """Check a group, and remove a damaged key. All keys of the copy are intact by now."""
+        try:
+            check_digest(self._store, group)
+        except Corrupt as error:
+            with self._lock:
+                if not isinstance(key := error.detail.get("key"), bytes) or key in changed:
+                    raise
+                self._store.write([(key, None)], sync=True)
+            return True
+        return False
+
+    def _has(self, key: bytes, value: bytes) -> bool:
+        try:
+            return self._store.get(key) == value
+        except Corrupt:
+            return False
 
     def _piece(self, start: bytes) -> list[tuple[bytes, bytes | None]]:
         piece: list[tuple[bytes, bytes | None]] = []

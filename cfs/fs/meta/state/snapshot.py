@@ -187,10 +187,7 @@ def check_digest(store: ViewableStore, group: int) -> SnapshotMeta | None:
         view.close()
     if record.digest and (total & _DIGEST_MASK).to_bytes(16, "little") != record.digest:
         raise Corrupt(
-            (
-                f"group {group}: the records at {record.applied} do not match the stored "
-                "digest: remove this replica and let its peers rebuild it"
-            ),
+            f"group {group}: the records at {record.applied} do not match the stored digest",
             group=group,
         )
     return SnapshotMeta(index=record.applied, term=record.term, config=record.config)

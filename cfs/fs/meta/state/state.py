@@ -444,7 +444,8 @@ class GroupState:
 def _advised(error: Exception) -> Corrupt:
     return Corrupt(
         f"the metadata kept here is damaged ({error}), so this node stops and its peers "
-        "continue: run 'cfs node rebuild-meta' on its directory, then start it"
+        "continue: run 'cfs node rebuild-meta' on its directory, then start it",
+        fact=str(error),
     )
 
 

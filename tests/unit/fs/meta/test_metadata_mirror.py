@@ -1,44 +1,73 @@
-"""The metadata mirror gives back every acknowledged write, or says that it cannot."""
+"""The metadata mirror gives back every acknowledged write, or says that it cannot.
+
+These tests use real files, threads and LMDB. `test_mirror_faults` has the faults that need a port.
+"""
 
 import errno
 import itertools
+import json
+import os
 import random
+import re
 import shutil
 import threading
 from contextlib import closing
+from functools import partial
+from pathlib import Path
+from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 
 from cfs.cli.commands.cluster import create
-from cfs.core.errors import Corrupt, NoSpace, NotFound, Refused, Unavailable
+from cfs.core import levels
+from cfs.core.errors import Corrupt, NoSpace, NotFound, Refused
+from cfs.core.formats import check_of
 from cfs.core.levels import Newer
+from cfs.core.mirror import machine as decisions
+from cfs.core.mirror.lineage import Mark, Run
+from cfs.core.mirror.machine import Device
 from cfs.core.raft.message import Config, EntryKind, LogEntry, SnapshotMeta
 from cfs.fs.disk.real import RealDirectory
+from cfs.fs.disk.whole import RealStateFile
 from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.meta.log.wal import Wal
 from cfs.fs.meta.log.wal_format import Kind, Record
-from cfs.fs.meta.mirror import copies, copy_format, keeper, sources
-from cfs.fs.meta.mirror.copy_format import Cipher, Frame, Header, LogWrite, Owner, files_on
-from cfs.fs.meta.mirror.keeper import Device, Mirror
+from cfs.fs.meta.mirror import copies, copy_format, history, keeper, sources, survey
+from cfs.fs.meta.mirror.copy_format import Cipher, Frame, Header, LogWrite, Owner, Reader, files_on
+from cfs.fs.meta.mirror.directory import RealMirrorDirectory
+from cfs.fs.meta.mirror.keeper import Mirror, Need
+from cfs.fs.meta.mirror.survey import Members
 from cfs.fs.meta.state.group_record import GroupRecord, encode_group, meta_key
-from cfs.fs.node import meta_mirror
+from cfs.fs.node.mirrored_files import MasterKeyFile, MirroredFiles
 from cfs.fs.recovery import mirror_restore
+from cfs.fs.recovery.mirror_choice import Chooser
+from cfs.fs.recovery.quorum import Survivor
 from cfs.fs.store import identity
 from cfs.net.system import SystemClock, SystemEntropy
 
 SECRET = b"the salaries of 2027"
 CONFIG = Config(voters=(1,))
+NEED = Need(wanted=2, used_bytes=1 << 30, stores_history=True)
 ZEROES = type("Zeroes", (), {"random_bytes": staticmethod(bytes)})()
 
 
+class Drive(RealMirrorDirectory):
+    def device(self):
+        return Device(frozenset({self.disk.name}), is_ssd=False, size_bytes=1 << 40)
+
+
 class Machine:
-    """A metadata node's log and state with their mirror, and the data disks."""
+    """A metadata node's log and state with their mirror, and the data disks; also its `Home`."""
+
+    drives = frozenset({"system"})
 
     def __init__(self, path, template):
         self.directory, self.restored = path / "meta", path / "restored"
         shutil.copytree(template, self.directory)
-        self.home = NodeDirectory(self.directory)
+        self.path, self.home = self.directory, NodeDirectory(self.directory)
+        self.history = RealStateFile(self.path / history.FILE_NAME)
         self.owner = Owner(self.home.membership().cluster_id, 1)
         self.disks = [path / name for name in "abc"]
         self.listed = {self._format(disk).hex(): str(disk) for disk in self.disks}
@@ -53,26 +82,34 @@ class Machine:
             ids = {"cluster_id": self.owner.cluster_id, "node_id": 2}
             return identity.identify(directory, name="", entropy=SystemEntropy(), **ids)
 
-    def _probe(self, path, disk_id):
-        meta_mirror._probe(path, disk_id)
-        return Device(path.name, is_ssd=False, size_bytes=1 << 40)
+    def list_disks(self):
+        return self.listed
+
+    def open_disk(self, path, disk_id):
+        return copies.DataDisk(Drive(path), disk_id, SystemClock())
+
+    def members(self):
+        return Members({1}, ())
+
+    def damage(self):
+        return list(filter(None, [*self.small_files.damage.values(), self.key_file.damage]))
 
     def start(self):
+        self.small_files = MirroredFiles(self.path)
+        self.key_file = MasterKeyFile(self.path / "master.key", lambda key: key != b"x" * 32)
+        self.files, self.master_key = self.small_files.read, self.key_file.read
         self.wal_directory = RealDirectory(self.directory / "wal")
         self.store = LmdbStore(self.directory / "state", sync=False)
         self.mirror = Mirror(
-            self.directory,
+            self,
             self.owner,
             log=self.wal_directory,
             store=self.store,
-            list_disks=lambda: self.listed,
-            probe=self._probe,
-            master_key=self.home.master_key,
             clock=SystemClock(),
             entropy=SystemEntropy(),
         )
-        self.log = Wal(self.mirror.log, segment_bytes=4096)
-        self.mirror.resume(may_be_behind=False)
+        self.log = self.mirror.open_log(partial(Wal, segment_bytes=4096))
+        self.mirror.resume(NEED)
 
     def stop(self):
         self.settle()
@@ -80,7 +117,7 @@ class Machine:
             part.close()
 
     def settle(self):
-        for disk in self.mirror._disks.values():
+        for disk in self.mirror._survey.disks.values():
             disk.run(int)
 
     def write(self):
@@ -100,25 +137,34 @@ class Machine:
         return [*changes, (meta_key(1), encode_group(record))]
 
     def tend(self, wanted=2, used_bytes=1 << 30):
-        """Let the mirror finish its work, with a write after each piece that it copies."""
-        for _ in range(1000):
-            if not self.mirror.tend(wanted, used_bytes):
-                self.settle()
-                return
-            self.write()
+        """Let the mirror finish its work, with writes between the first pieces that it copies."""
+        need = NEED._replace(wanted=wanted, used_bytes=used_bytes)
+        for step in range(100):
+            with mock.patch.object(keeper, "STEP_S", 0 if step < 20 else 60):
+                if not self.mirror.tend(need) and not self.mirror.tend(need):
+                    self.settle()
+                    return
+            if step < 20:
+                self.write()
         raise AssertionError("the copies are never complete")
 
-    def files(self):
+    def suffixes(self):
         return {disk.name: [path.suffix for path in files_on(disk)] for disk in self.disks}
 
     def restore(self, disks=None, key=None, **options):
+        """Restore beside the running node, whose copies therefore keep their names."""
         shutil.rmtree(self.restored, ignore_errors=True)
         key = key or self.home.master_key()
-        return mirror_restore.restore(self.restored, disks or self.disks, key, **options)
+        with (
+            mock.patch.object(Chooser, "settle"),
+            mock.patch.object(Survivor, "make_sole_voter") as self.recovery,
+        ):
+            return mirror_restore.restore(self.restored, disks or self.disks, key, **options)
 
     def assert_restorable(self, disks=None, **options):
+        """Check that a restore has everything, and is current unless a loss is accepted."""
         outcome = self.restore(disks, **options)
-        assert outcome.is_current
+        assert bool(outcome.doubts) == self.recovery.called == options.get("accept_loss", False)
         with closing(LmdbStore(self.restored / "state")) as store:
             assert records_of(store) == records_of(self.store)
         assert segments_of(self.restored) == segments_of(self.directory)
@@ -145,6 +191,8 @@ def template(tmp_path_factory):
     path = tmp_path_factory.mktemp("template") / "meta"
     names = {"name": "test", "node": "a", "host": "localhost", "domain": "", "log_file": ""}
     create(directory=path, port=7001, admin=None, profile="2+1", shards=1, groups=8, **names)
+    home = NodeDirectory(path)
+    home.save_map(replace(home.load_map(), level=levels.newest()))
     return path
 
 
@@ -161,12 +209,12 @@ def machine(tmp_path, template, monkeypatch):
 
 
 def test_each_copy_alone_has_every_write_and_reveals_nothing(machine):
-    assert machine.files() == {"a": [".current"], "b": [".current"], "c": []}
+    assert machine.suffixes() == {"a": [".current"], "b": [".current"], "c": []}
     for _ in range(15):
         machine.write()
     a, b, c = machine.disks
-    machine.assert_restorable([a, c], lost_disks=[b])
-    machine.assert_restorable([b, c], lost_disks=[a])
+    machine.assert_restorable([a, c], lost_disks=[b], accept_loss=True)
+    machine.assert_restorable([b, c], lost_disks=[a], accept_loss=True)
     stored = b"".join(path.read_bytes() for disk in machine.disks for path in files_on(disk))
     private_key = (machine.directory / "identity/identity.pem").read_bytes().splitlines()[1]
     for secret in (SECRET, private_key, machine.home.master_key(), b"localhost"):
@@ -183,12 +231,14 @@ def test_a_restart_leaves_no_gap_wherever_the_crash_was(machine, monkeypatch):
 
     def only_in_the_log():
         with monkeypatch.context() as patch:
-            patch.setattr(machine.mirror.log, "send", lambda _record: None)
+            patch.setattr(machine.mirror.log, "_send", lambda _record: None)
             machine.log.write([Record(Kind.DOUBT, 1, False)])
 
     def not_in_the_log():
         last = max(machine.directory.glob("wal/wal-*"))
-        machine.mirror.log.send(LogWrite(last.name, last.stat().st_size, 50, b"lost"))
+        size = last.stat().st_size
+        machine.log.write([Record(Kind.DOUBT, 1, False)])
+        os.truncate(last, size)
 
     def torn():
         with files_on(machine.disks[0])[0].open("ab") as file:
@@ -201,7 +251,8 @@ def test_a_restart_leaves_no_gap_wherever_the_crash_was(machine, monkeypatch):
         machine.start()
         assert machine.mirror.complete == machine.disks[:2]
         machine.write()
-        machine.assert_restorable(machine.disks[::2], lost_disks=[machine.disks[1]])
+        for lost, *left in (machine.disks, machine.disks[1::-1] + machine.disks[2:]):
+            machine.assert_restorable(left, lost_disks=[lost], accept_loss=True)
     assert files_on(machine.disks[0]) == before
 
 
@@ -252,7 +303,7 @@ def test_writes_go_on_without_a_hung_disk(machine, monkeypatch):
     finally:
         released.set()
     machine.settle()
-    assert machine.files()["a"] == [".outdated"]
+    assert machine.suffixes()["a"] == [".outdated"]
     machine.assert_restorable()
 
 
@@ -261,8 +312,18 @@ def test_the_last_copy_is_awaited_longer_than_the_others(machine, monkeypatch):
     released = threading.Event()
     for copy in machine.mirror._copies.current:
         copy.disk.submit(released.wait)
-    threading.Timer(0.1, released.set).start()
-    machine.mirror._copies.wait(machine.mirror._copies.send(None))
+    wait = copies.futures.wait
+
+    def release_after_the_usual_stall(pending, seconds, *when):
+        if when:
+            released.set()
+        return wait(pending, seconds, *when)
+
+    monkeypatch.setattr(copies.futures, "wait", release_after_the_usual_stall)
+    try:
+        machine.mirror._copies.wait(machine.mirror._copies.send(None))
+    finally:
+        released.set()
     assert machine.mirror.complete
 
 
@@ -270,16 +331,15 @@ def test_full_disks_stop_the_mirror_but_not_the_node_and_that_is_reported(machin
     with monkeypatch.context() as patch:
         patch.setattr(Cipher, "encode", raising(OSError(errno.ENOSPC, "No space left")))
         machine.write()
-        with pytest.raises(Unavailable, match=r"on one disk only.*No space left"):
-            machine.tend()
-        machine.settle()
+        machine.tend()
+        assert re.match(r".*on one disk only.*No space left", machine.mirror.problems(NEED)[0])
         assert machine.mirror.complete == []
         with pytest.raises(Refused, match="is outdated"):
             machine.restore()
-    monkeypatch.setattr(keeper, "RETRY_S", 0)
+    monkeypatch.setattr(survey, "RETRY_S", 0)
     machine.tend()
     machine.assert_restorable()
-    assert machine.files() == {"a": [".current"], "b": [".current"], "c": []}
+    assert machine.suffixes() == {"a": [".current"], "b": [".current"], "c": []}
 
 
 @pytest.mark.parametrize("cause", ["size", "age", "key"])
@@ -293,13 +353,12 @@ def test_a_copy_is_renewed_and_protects_until_its_successor_is_complete(
         if cause == "key":
             machine.home.write_master_key(bytes(32))
         else:
-            patch.setattr(keeper, "SLACK_BYTES" if cause == "size" else "RENEW_S", -1)
-        assert machine.mirror.tend(2, 0 if cause == "size" else 1 << 30)
+            patch.setattr(decisions, "SLACK_BYTES" if cause == "size" else "RENEW_S", -1)
+        assert machine.mirror.tend(NEED._replace(used_bytes=0) if cause == "size" else NEED)
     machine.write()
-    if cause != "key":
-        machine.assert_restorable()
+    machine.assert_restorable()
     machine.tend()
-    assert machine.files() == {"a": [".current"], "b": [".current"], "c": []}
+    assert machine.suffixes() == {"a": [".current"], "b": [".current"], "c": []}
     assert files_on(machine.disks[0]) != before
     machine.assert_restorable()
     if cause == "key":
@@ -317,16 +376,6 @@ def test_the_mirror_leaves_a_drained_disk_and_ends_when_it_is_not_needed(machine
         machine.restore(machine.disks[1:])
 
 
-def test_disks_that_share_a_device_hold_one_copy_and_the_system_disk_none(machine):
-    machine.tend(wanted=0)
-    names = {"a": machine.mirror._own_device, "b": "sdb", "c": "sdb"}
-    machine._probe = lambda path, _id: Device(names[path.name], path.name == "c", 1 << 40)
-    machine.stop()
-    machine.start()
-    machine.tend()
-    assert machine.files() == {"a": [], "b": [], "c": [".current"]}
-
-
 def test_a_node_that_went_back_in_time_does_not_overwrite_its_mirror(machine, tmp_path):
     machine.stop()
     shutil.copytree(machine.directory, tmp_path / "snapshot")
@@ -338,7 +387,7 @@ def test_a_node_that_went_back_in_time_does_not_overwrite_its_mirror(machine, tm
     (tmp_path / "snapshot").rename(machine.directory)
     with pytest.raises(Refused, match="has later changes"):
         machine.start()
-    assert machine.files()["a"] == [".current"]
+    assert machine.suffixes()["a"] == [".current"]
 
 
 def test_a_node_that_has_lost_all_its_groups_leaves_its_mirror_current(machine):
@@ -347,7 +396,7 @@ def test_a_node_that_has_lost_all_its_groups_leaves_its_mirror_current(machine):
     with pytest.raises(Refused, match="has later changes"):
         machine.start()
     machine.settle()
-    assert machine.restore().is_current
+    assert machine.restore().doubts == []
 
 
 def test_a_node_whose_last_group_was_removed_resumes_its_mirror(machine):
@@ -367,7 +416,7 @@ def test_a_copy_that_missed_a_run_is_not_resumed(machine):
     machine.start()
     machine.settle()
     assert machine.mirror.complete == []
-    assert machine.files() == {"a": [".outdated"], "b": [".outdated"], "c": []}
+    assert machine.suffixes() == {"a": [".outdated"], "b": [".outdated"], "c": []}
     machine.tend()
     machine.assert_restorable()
 
@@ -375,7 +424,88 @@ def test_a_copy_that_missed_a_run_is_not_resumed(machine):
 @pytest.mark.parametrize("offset", [20, 100, 140, 3000, -5])
 def test_damage_in_one_copy_is_made_good_by_the_other(machine, offset):
     flip(files_on(machine.disks[0])[0], offset)
-    machine.assert_restorable()
+    machine.assert_restorable(accept_loss=0 < offset < copy_format.HEADER_BYTES)
+
+
+@pytest.mark.parametrize("part", ["value", "key"])
+def test_a_flipped_bit_in_lmdb_is_repaired_from_the_mirror(machine, part):
+    key, value = b"\0\1unique key a", b"a value that occurs nowhere else"
+    machine.mirror.store.write([(key, value)], sync=True)
+    before = records_of(machine.store)
+    with machine.store.file.open("r+b") as file:
+        wanted = value if part == "value" else key
+        file.seek(file.read().rindex(wanted) + len(wanted) - 1)
+        file.write(b"b")
+    with pytest.raises(Corrupt):
+        records_of(machine.store)
+    list(machine.mirror.repair())
+    assert records_of(machine.store) == before
+
+
+def flip_silently(path):
+    status = path.stat()
+    flip(path, -2)
+    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+@pytest.mark.parametrize(
+    ("name", "damage"),
+    [
+        ("identity/identity.pem", lambda path: flip(path, -40)),
+        ("identity/ca.pem", lambda path: flip(path, -40)),
+        ("identity/member", lambda path: flip(path, 9)),
+        ("identity/member", Path.unlink),
+        ("map", lambda path: os.truncate(path, 9)),
+        ("map", flip_silently),
+        ("cfs.toml", lambda path: path.write_text("[node")),
+    ],
+)
+def test_the_damage_of_a_small_file_is_reported_and_not_mirrored(machine, name, damage):
+    intact = (path := machine.directory / name).read_bytes()
+    damage(path)
+    machine.tend(used_bytes=1 << 30)
+    assert f"{path} is damaged" in machine.mirror.problems(NEED)[0]
+    machine.restore()
+    assert (machine.restored / name).read_bytes() == intact
+    machine.small_files.repair()
+    assert (path.read_bytes() == intact) == (name != "cfs.toml")
+
+
+def test_a_changed_small_file_is_mirrored(machine):
+    with (machine.directory / "cfs.toml").open("a") as file:
+        file.write("# a remark\n")
+    machine.home.remove_genesis()
+    machine.tend()
+    assert machine.mirror.problems(NEED) == []
+    machine.restore()
+    assert "a remark" in (machine.restored / "cfs.toml").read_text()
+    assert not (machine.restored / "genesis").exists()
+
+
+@pytest.mark.parametrize("damage", ["flipped", "removed", "replaced"])
+def test_the_copies_do_not_follow_a_damaged_master_key(machine, damage):
+    key, path = machine.home.master_key(), machine.directory / "master.key"
+    if damage == "replaced":
+        machine.home.write_master_key(b"x" * 32)
+    else:
+        flip(path, 3) if damage == "flipped" else path.unlink()
+    machine.tend()
+    assert "master.key is damaged" in machine.mirror.problems(NEED)[0]
+    machine.assert_restorable(key=key)
+
+
+def test_a_removed_directory_takes_nothing_from_the_mirror(machine, tmp_path, monkeypatch):
+    monkeypatch.setattr(decisions, "RENEW_S", -1)
+    key = machine.home.master_key()
+    shutil.copytree(machine.directory, tmp_path / "before")
+    shutil.rmtree(machine.directory)
+    machine.listed = None
+    monkeypatch.setattr(keeper, "STEP_S", 60)
+    while machine.mirror.tend(NEED):
+        pass
+    assert "run cfs node restore-meta" in machine.mirror.problems(NEED)[0]
+    (tmp_path / "before").rename(machine.directory)
+    machine.assert_restorable(key=key)
 
 
 def test_a_restore_refuses_what_could_lose_data(machine, tmp_path):
@@ -426,9 +556,28 @@ def test_golden_bytes_and_a_later_version(tmp_path, monkeypatch):
         "b9723c6f76e8e4ee49354abe801023a2c6add3d00a"
     )
     monkeypatch.setattr(copy_format, "VERSION", 2)
-    (path := tmp_path / "copy").write_bytes(header.encode())
+    directory = RealMirrorDirectory(tmp_path)
+    with closing(directory.open("1-a.current", create=True)) as file:
+        file.append([header.encode()])
     with pytest.raises(Newer):
-        Header.read(path)
-    flip(path, 8)
+        Header.read(Reader(directory, "1-a.current"))
+    flip(files_on(tmp_path)[0], 8)
     with pytest.raises(Corrupt):
-        Header.read(path)
+        Header.read(Reader(directory, "1-a.current"))
+
+
+def test_the_runs_have_golden_bytes_and_are_ignored_if_damaged_or_later():
+    runs = history.Contents([Run(7, Mark({0: 3, 10: 4, 2: 1}, ("wal-1", 5)))], {"id": "/a"})
+    data = history.encode(runs)
+    assert data == (
+        b'{"format":1,"runs":[[7,[{"0":3,"10":4,"2":1},["wal-1",5]]]],'
+        b'"disks":{"id":"/a"},"check":800268844}\n'
+    )
+    assert history.decode(data) == runs
+    later = {"format": 2, "runs": []}
+    for other in (
+        None,
+        data.replace(b"7", b"6", 1),
+        json.dumps(later | {"check": check_of(later)}).encode(),
+    ):
+        assert history.decode(other) == history.Contents()

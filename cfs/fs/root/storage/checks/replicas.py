@@ -58,7 +58,7 @@ class Replicas:
         verdict.silent = [v for v in group.voters if v not in replies]
         for node, reply in replies.items():
             if reply.log_damage:
-                detail = reply.log_damage + ("; rewritten from memory" * reply.log_repaired)
+                detail = reply.log_damage + ("; rewritten" * reply.log_repaired)
                 verdict.findings.append(self._finding("log", node, -1, detail, reply.log_repaired))
         wrong = {n: r.damage for n, r in replies.items() if r.damage}
         differing, agreed, count = await self._differing(group, replies)

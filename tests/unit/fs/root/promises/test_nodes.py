@@ -191,7 +191,7 @@ async def test_space_is_freed_on_a_metadata_disk(stage):
 
 
 @pytest.mark.parametrize("metas", [1, 3])
-def test_other_nodes_are_said_to_take_over_only_if_there_are_any(tmp_path, metas):
+def test_the_status_mentions_other_nodes_only_if_there_are_any(tmp_path, metas):
     async def scenario(stage):
         stage.nodes["m1"].beat = {"full": "the log", "slow_log_ms": 3000}
         await trio.sleep(2)

@@ -1,0 +1,106 @@
+"""The port through which the copies on one data disk are read and written.
+
+Unlike `cfs.fs.disk.port.Directory`, the directory is shared by the processes of a machine, and is
+reached by its path in every call. So the disk can be unmounted, and calls then fail.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+from pathlib import Path
+from typing import Protocol
+
+from cfs.core.mirror.machine import Device
+from cfs.fs.disk import media
+from cfs.fs.disk.port import File
+from cfs.fs.disk.real import RealFile
+from cfs.fs.disk.whole import sync_directory
+from cfs.fs.store import identity
+
+DIRECTORY = "metadata-mirror"
+
+
+class MirrorDirectory(Protocol):
+    """The directory for the mirror on the data disk at `disk`. Calls block, and raise OSError."""
+
+    disk: Path
+
+    def identity(self) -> identity.Identity | None:
+        """Return the identity of the data disk, or None if none is mounted there."""
+        ...
+
+    def device(self) -> Device:
+        """Return the disk's device."""
+        ...
+
+    def open(self, name: str, *, create: bool = False) -> File:
+        """Open a file. Its `write_at` may overwrite bytes."""
+        ...
+
+    def names(self) -> list[str]:
+        """List the files, sorted."""
+        ...
+
+    def remove(self, name: str) -> None:
+        """Remove a file."""
+        ...
+
+    def rename(self, name: str, new_name: str) -> None:
+        """Rename a file."""
+        ...
+
+    def sync(self) -> None:
+        """Make the directory's entries durable."""
+        ...
+
+
+class RealMirrorDirectory:
+    """Implements `MirrorDirectory`. The directory is created with its first file."""
+
+    def __init__(self, disk: Path) -> None:
+        self.disk = disk
+        self._path = disk / DIRECTORY
+
+    def identity(self) -> identity.Identity | None:
+        """Return the identity of the data disk, or None if none is mounted there."""
+        return identity.peek(self.disk)
+
+    def device(self) -> Device:
+        """Return the disk's device."""
+        drives, disk_class = media.hardware_of(self.disk)
+        return Device(drives, disk_class == "ssd", shutil.disk_usage(self.disk).total)
+
+    def open(self, name: str, *, create: bool = False) -> RealFile:
+        """Open a file; only for reading if the disk allows no more."""
+        path, flags = self._path / name, os.O_CLOEXEC | os.O_NOFOLLOW
+        if create:
+            self._path.mkdir(mode=0o700, exist_ok=True)
+            sync_directory(self.disk)
+            return RealFile(os.open(path, flags | os.O_RDWR | os.O_CREAT, 0o600))
+        try:
+            return RealFile(os.open(path, flags | os.O_RDWR))
+        except OSError as error:
+            if error.errno not in (errno.EROFS, errno.EACCES, errno.EPERM):
+                raise
+        return RealFile(os.open(path, flags | os.O_RDONLY))
+
+    def names(self) -> list[str]:
+        """List the files, sorted."""
+        try:
+            return sorted(path.name for path in self._path.iterdir())
+        except FileNotFoundError:
+            return []
+
+    def remove(self, name: str) -> None:
+        """Remove a file."""
+        (self._path / name).unlink()
+
+    def rename(self, name: str, new_name: str) -> None:
+        """Rename a file."""
+        (self._path / name).rename(self._path / new_name)
+
+    def sync(self) -> None:
+        """Make the directory's entries durable."""
+        sync_directory(self._path)

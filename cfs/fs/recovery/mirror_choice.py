@@ -1,0 +1,240 @@
+"""Chooses the copy of a mirror from which a process is restored, and says what it may lack.
+
+A copy is chosen only after it has been read and replayed in full. `cfs.core.mirror.proof` decides
+whether it is current. Only `settle` changes anything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import NamedTuple
+
+from cfs.core.errors import Corrupt, NotFound, Refused
+from cfs.core.mirror import lineage, proof
+from cfs.core.mirror.lineage import Run, Verdict
+from cfs.fs.meta.mirror import history
+from cfs.fs.meta.mirror.copies import describe
+from cfs.fs.meta.mirror.copy_format import (
+    CURRENT,
+    HEADER_BYTES,
+    OUTDATED,
+    REJECTED,
+    Header,
+    Reader,
+    mark,
+    node_of,
+)
+from cfs.fs.meta.mirror.directory import DIRECTORY, MirrorDirectory
+from cfs.fs.meta.mirror.ending import Empty, Locked, Readable, read_ending
+from cfs.fs.meta.mirror.replay import Replay
+
+_ADD_DISKS = "add every data disk with --disk, or restore a backup with cfs admin restore"
+
+
+class Choice(NamedTuple):
+    """A copy that can be restored."""
+
+    copy: Readable
+    replay: Replay
+    doubts: list[str]
+    """The reasons why it may lack acknowledged changes. It is current if there are none."""
+    is_outdated: bool
+    """Whether it is known to lack some."""
+
+
+class Chooser:
+    """The copies on some data disks. Raises NotFound, Refused, Newer, OSError.
+
+    `lost_disks` are the former paths of the disks that the operator has given up.
+    """
+
+    def __init__(
+        self,
+        directories: Sequence[MirrorDirectory],
+        master_key: bytes,
+        *,
+        lost_disks: Collection[Path],
+        accept_loss: bool,
+    ) -> None:
+        self.warnings: list[str] = []
+        self._directories = {directory.disk: directory for directory in directories}
+        self._lost_disks = lost_disks
+        self._accept_loss = accept_loss
+        self._disk_ids: set[str] = set()
+        self._copies: list[Readable] = []
+        self._unreadable: list[proof.Unreadable] = []
+        self._locked: list[proof.Unreadable] = []
+        self._damaged: list[Readable] = []
+        for directory in self._directories.values():
+            self._read_disk(directory, master_key)
+        newest_s = max((copy.last.time_s for copy in self._copies), default=0)
+        for locked in self._locked:
+            if not self._copies or ((locked.created_s or 0) > newest_s and not accept_loss):
+                raise Refused(
+                    f"this master key does not open {locked.path}: use the key that was saved "
+                    "last, after any cfs key replace-master"
+                )
+        if not self._copies:
+            advice = f"if the cluster has other machines, run cfs node join; otherwise {_ADD_DISKS}"
+            raise NotFound(self._text("these disks hold no metadata mirror", advice))
+
+    @property
+    def mirrored(self) -> set[int]:
+        """The ids of the processes that have a complete copy."""
+        return {copy.header.owner.node_id for copy in self._copies if copy.last.is_complete}
+
+    def main_process(self, node_id: int | None) -> int:
+        """Return the id of the node to restore. Raises Refused unless it is unambiguous."""
+        owners = [copy.header.owner for copy in self._copies]
+        if len({owner.cluster_id for owner in owners}) > 1:
+            raise Refused("these disks belong to several clusters: name only the disks of one")
+        nodes = sorted({owner.parent or owner.node_id for owner in owners})
+        if node_id in nodes or (node_id is None and len(nodes) == 1):
+            return node_id or nodes[0]
+        raise Refused(
+            f"these disks hold the mirrors of the nodes {', '.join(map(str, nodes))}: choose one "
+            "of these numbers with --node"
+        )
+
+    def choose(self, node_id: int) -> Choice:
+        """Return a process's best copy. Raises NotFound, or Refused for a loss not accepted."""
+        own = self._of(node_id)
+        copy, replay = self._best([each for each in own if each.last.is_complete], node_id)
+        doubts = [f"{copy.path} has damage from its source: {replay.damage}"] * bool(replay.damage)
+        if rivals := self._earlier(copy, replay, Verdict.NEWER):
+            # The node stopped for these, and could have gone on with the others without a restore.
+            doubts.append(
+                f"the node went back in time, and {copy.path} and {rivals[0].path} have "
+                "different changes"
+            )
+            with suppress(NotFound):
+                copy, replay = self._best([c for c in rivals if c.last.is_complete], node_id)
+        strangers = self._earlier(copy, replay, Verdict.UNKNOWN)
+        ids = {each.header.copy_id for each in strangers}
+        # The node goes on without one copy when its disk fails, but seldom without all of them.
+        if stranger := next((each for each in strangers if ids.issuperset(each.last.copies)), None):
+            doubts.append(f"{stranger.path} may have changes that {copy.path} lacks")
+        if rivals:
+            own = [each for each in own if each.ending.run <= copy.ending.run]
+        witnesses = [each.witness for each in own if each.path.suffix != REJECTED]
+        if is_outdated := proof.is_outdated(copy.witness, witnesses):
+            doubts.append(f"{copy.path} is outdated, because the node went on without it")
+        if not copy.header.owner.parent:
+            self._require_all_disks(replay.files.disks)
+        if not doubts:
+            unreadable = [each for each in self._unreadable if _node_at(each.path) == node_id]
+            lost = [str(path) for path in self._lost_disks]
+            evidence = proof.Evidence(witnesses, unreadable, lost, len(self._disk_ids))
+            doubts += proof.doubts(copy.witness, evidence)
+        if doubts and not self._accept_loss:
+            fact = f"{'; '.join(doubts)}; changes after {format_time(copy)} may be missing"
+            advice = "add every data disk with --disk, or give those changes up with --accept-loss"
+            raise Refused(self._text(fact, advice))
+        return Choice(copy, replay, doubts, is_outdated or bool(rivals))
+
+    def settle(self, choice: Choice) -> None:
+        """Mark a process's other copies, so that they are not resumed and do not stop the node."""
+        chosen = choice.copy
+        rivals = self._earlier(chosen, choice.replay, Verdict.NEWER)
+        for copy in self._of(chosen.header.owner.node_id):
+            is_behind = (chosen.ending.run, 0) <= copy.last.position < chosen.last.position
+            if copy.last.position > chosen.last.position or copy in rivals:
+                suffix = REJECTED
+            elif copy.path.suffix == CURRENT and (is_behind or copy in self._damaged):
+                suffix = OUTDATED
+            else:
+                continue
+            try:
+                mark(self._directories[copy.path.parents[1]], copy.path.name, suffix)
+            except OSError as error:
+                self.warnings.append(f"{copy.path} cannot be renamed: {describe(error)}")
+
+    def _read_disk(self, directory: MirrorDirectory, master_key: bytes) -> None:
+        if (disk := directory.identity()) is None:
+            raise NotFound(f"{directory.disk} is no data disk: mount the disk there, or omit it")
+        self._disk_ids.add(disk.disk_id)
+        for name in (name for name in directory.names() if node_of(name) is not None):
+            path, header = directory.disk / DIRECTORY / name, None
+            try:
+                if (file := Reader(directory, name)).size <= HEADER_BYTES:
+                    continue
+                header = Header.read(file)
+                if header.owner.cluster_id.hex() == disk.cluster_id:
+                    self._copies.append(read_ending(file, header, master_key))
+            except Empty:
+                continue
+            except (Corrupt, OSError) as error:
+                known = (header.copy_id, header.created_s) if header else (None, None)
+                self._unreadable.append(proof.Unreadable(str(path), *known))
+                if isinstance(error, Locked):
+                    self._locked.append(self._unreadable[-1])
+                self.warnings.append(f"{path} cannot be used: {describe(error)}")
+
+    def _of(self, node_id: int) -> list[Readable]:
+        return [copy for copy in self._copies if copy.header.owner.node_id == node_id]
+
+    def _best(self, copies: list[Readable], node_id: int) -> tuple[Readable, Replay]:
+        """Return the latest intact copy, or else the latest from which a node would start."""
+        startable: tuple[Readable, Replay] | None = None
+        for copy in sorted(copies, key=_rank, reverse=True):
+            try:
+                file = Reader(self._directories[copy.path.parents[1]], copy.path.name)
+                replay = Replay(copy.cipher, file, copy.end)
+                for _ in replay.check():
+                    pass
+            except (Corrupt, OSError) as error:
+                damage = describe(error)
+            else:
+                if not (damage := replay.damage):
+                    return copy, replay
+                if replay.is_startable and startable is None:
+                    startable = copy, replay
+            self._damaged.append(copy)
+            self.warnings.append(f"{copy.path} cannot be used: {damage}")
+        if startable is None:
+            fact = f"these disks hold no complete mirror of node {node_id}"
+            raise NotFound(self._text(fact, _ADD_DISKS))
+        return startable
+
+    def _earlier(self, copy: Readable, replay: Replay, verdict: Verdict) -> list[Readable]:
+        """Return the copies of earlier runs that get a verdict from a copy's own history."""
+        runs = history.decode(replay.files.files.get(history.FILE_NAME)).runs
+        if not runs or runs[-1].number != copy.ending.run:
+            runs = [Run(copy.ending.run, copy.ending.possible)]
+        return [
+            other
+            for other in self._of(copy.header.owner.node_id)
+            if other.ending.run < copy.ending.run and other.path.suffix != REJECTED
+            if lineage.judge(other.ending, runs, is_outdated=other.path.suffix != CURRENT)
+            is verdict
+        ]
+
+    def _require_all_disks(self, listed: dict[str, str]) -> None:
+        """Raise Refused if a disk is missing, because it might hold a later copy."""
+        missing = {Path(path) for disk_id, path in listed.items() if disk_id not in self._disk_ids}
+        if paths := " and ".join(map(str, sorted(missing - set(self._lost_disks)))):
+            raise Refused(
+                f"the data disk that was at {paths} is missing: mount it and add it with --disk, "
+                "or add --lost-disk with that path if it has failed"
+            )
+        for path in sorted(set(self._lost_disks) - missing):
+            raise Refused(f"no data disk is missing that was at {path}: omit --lost-disk {path}")
+
+    def _text(self, fact: str, advice: str) -> str:
+        return f"{'; '.join([*self.warnings, fact])}: {advice}"
+
+
+def format_time(copy: Readable) -> str:
+    """Return the time of a copy's last write, for a message."""
+    return datetime.fromtimestamp(copy.last.time_s, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+
+
+def _rank(copy: Readable) -> tuple[bool, tuple[int, int], bool]:
+    return copy.path.suffix != REJECTED, copy.last.position, copy.witness.is_marked_current
+
+
+def _node_at(path: str) -> int | None:
+    return node_of(Path(path).name)

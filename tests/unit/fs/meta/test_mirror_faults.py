@@ -1,0 +1,657 @@
+"""The mirror deletes nothing without evidence, and a restore claims nothing without proof."""
+
+from pathlib import Path
+
+import pytest
+
+from cfs.core import levels
+from cfs.core.errors import Corrupt, NotFound, Refused
+from cfs.core.mirror import machine as decisions
+from cfs.core.mirror.machine import RENEW_S, RETRY_S, Device
+from cfs.fs.meta.log.wal import LogFailed, Wal
+from cfs.fs.meta.log.wal_format import Kind, Record
+from cfs.fs.meta.mirror import history, replay
+from cfs.fs.meta.mirror.copy_format import HEADER_BYTES
+from cfs.fs.meta.mirror.keeper import MustRestore
+from cfs.fs.meta.mirror.survey import Members
+from tests.sim.mirror import oracle
+from tests.sim.mirror.machine import GROUP, SLOT, Machine, _position
+from tests.sim.mirror.story import tiny_pieces
+
+OLD = levels.MIRROR_RUNS - 1
+BOTH_LEVELS = pytest.mark.parametrize("level", [OLD, levels.newest()])
+TWO_COPIES = {"a": [".current"], "b": [".current"], "c": []}
+FIRST_KEY = SLOT + b"c000001"
+
+
+@pytest.fixture(autouse=True)
+def _pieces():
+    with tiny_pieces():
+        yield
+
+
+def mirrored(disks="abc", level=None):
+    machine = Machine(1, disks, level)
+    machine.work(4)
+    machine.tend()
+    machine.work(2)
+    return machine
+
+
+def changes_of(machine):
+    return tuple(change for change, _ in machine.acknowledged)
+
+
+def files_of(machine):
+    return {(d.name, n): data for d in machine.disks.values() for n, data in d.contents().items()}
+
+
+def mount(machine, names, *, is_mounted=True):
+    for name in names:
+        machine.disks[name].is_mounted = is_mounted
+
+
+def flip(disk, offset, name=None):
+    name = name or next(iter(disk.contents()))
+    disk.flip(name, offset % len(disk.contents()[name]))
+
+
+def segments_of(machine):
+    return sorted(name for name in machine.system.contents() if name.startswith("wal-"))
+
+
+def assert_restores(machine, *disks, **options):
+    """Check that a restore has every acknowledged change, and doubts it only if that is allowed."""
+    choice = machine.restore(*disks, **options)
+    assert oracle.on_system_disk(machine) == changes_of(machine)
+    assert bool(choice.doubts) == options.get("accept_loss", False)
+
+
+def assert_whole(machine):
+    machine.tend()
+    assert machine.problems() == []
+    assert sorted(machine.copies().values())[-2:] == [[".current"], [".current"]]
+    assert list(oracle.on_data_disks(machine).values()) == [changes_of(machine)] * 2
+
+
+def renew(machine):
+    machine.now_s += RENEW_S + 1
+    machine.tend()
+
+
+# --- writing
+
+
+def test_an_acknowledged_change_survives_a_power_cut_in_every_copy():
+    machine = mirrored()
+    machine.write()
+    machine.stop()
+    assert list(oracle.on_data_disks(machine).values()) == [changes_of(machine)] * 2
+
+
+def test_the_remaining_copy_knows_of_an_abandoned_one_before_a_change_is_acknowledged():
+    machine = mirrored()
+    mount(machine, "a", is_mounted=False)
+    machine.write()
+    machine.stop()
+    _, choice = machine.choose("bc", lost="a", accept_loss=True)
+    assert choice.copy.last.copies == (choice.copy.header.copy_id,)
+
+
+def test_the_mark_of_an_abandoned_copy_survives_a_power_cut():
+    machine = mirrored()
+    for disk in machine.disks.values():
+        disk.fail_sync()
+    machine.write()
+    machine.stop()
+    with pytest.raises(Refused, match="is outdated"):
+        machine.choose()
+
+
+def test_a_copy_whose_disk_went_back_in_time_is_replaced():
+    machine = mirrored()
+    image = machine.disks["a"].image()
+    machine.work()
+    machine.disks["a"].revert(image)
+    machine.write()
+    assert machine.mirror.complete == [Path("/srv/b")]
+    assert_whole(machine)
+
+
+def test_copies_go_to_separate_drives_ssds_first_and_never_to_the_system_disk():
+    machine = Machine(1, "abcde")
+    for name, drive in zip("abcde", ("system", "x", "x", "y", "z"), strict=True):
+        machine.disks[name].hardware = Device(frozenset({drive}), name in "ac", 1 << 40)
+    machine.restart()
+    machine.disks["a"].hardware = Device(frozenset({"system", "w"}), True, 1 << 40)
+    machine.restart()
+    machine.tend()
+    assert machine.mirror.complete == [Path("/srv/c"), Path("/srv/d")]
+
+
+def test_a_failed_disk_is_tried_again_after_a_pause():
+    machine = mirrored("ab")
+    machine.disks["a"].fail_sync()
+    machine.write()
+    machine.now_s += RETRY_S - 1
+    machine.tend()
+    assert machine.copies() == {"a": [], "b": [".current"]}
+    machine.now_s += 1
+    assert_whole(machine)
+
+
+@BOTH_LEVELS
+def test_a_restart_continues_the_copies(level):
+    machine = mirrored(level=level)
+    names = set(files_of(machine))
+    machine.write()
+    machine.restart()
+    assert len(machine.mirror.complete) == 2
+    machine.work()
+    assert_whole(machine)
+    assert set(files_of(machine)) == names
+    assert (history.FILE_NAME in machine.system.contents()) == (level > OLD)
+
+
+# --- deleting
+
+
+@pytest.mark.parametrize("listed", [None, {}])
+def test_a_missing_or_empty_list_of_disks_deletes_nothing(listed):
+    machine = mirrored()
+    machine.listed = listed
+    machine.tend()
+    machine.work()
+    assert machine.copies() == TWO_COPIES
+    assert_restores(machine)
+
+
+def test_a_node_that_starts_without_the_list_uses_the_disks_that_it_remembers():
+    machine = mirrored()
+    machine.restore()
+    machine.start()
+    assert (machine.listed, len(machine.mirror.complete)) == (None, 2)
+
+
+def test_a_removed_directory_leaves_the_log_of_the_copies_whole():
+    machine = mirrored()
+    machine.remove_directory()
+    with pytest.raises(LogFailed, match="No such file"):
+        machine.work(100)
+    assert machine.restore().doubts == []
+    assert set(changes_of(machine)) <= set(oracle.on_system_disk(machine))
+
+
+def test_a_drained_disk_keeps_its_copy_until_another_disk_has_one():
+    machine = mirrored()
+    del machine.listed["a"]
+    while machine.copies()["a"]:
+        assert len(machine.mirror.complete) >= 2
+        machine.mirror.tend(machine.need)
+    assert machine.mirror.complete == [Path("/srv/b"), Path("/srv/c")]
+    assert_restores(machine, "bc")
+
+
+def test_a_drained_disk_keeps_its_copy_until_the_damaged_other_one_is_renewed():
+    machine = mirrored("ab")
+    flip(machine.disks["b"], 400)
+    del machine.listed["a"]
+    while machine.copies()["a"]:
+        assert changes_of(machine) in oracle.on_data_disks(machine).values()
+        machine.mirror.tend(machine.need)
+    assert list(oracle.on_data_disks(machine).values()) == [changes_of(machine)]
+
+
+def test_a_successor_that_its_disk_damages_replaces_nothing():
+    machine = mirrored("ab")
+    names = set(files_of(machine))
+    machine.now_s += RENEW_S + 1
+    machine.mirror.tend(machine.need)
+    for disk, name in files_of(machine).keys() - names:
+        flip(machine.disks[disk], HEADER_BYTES + 30, name)
+    machine.tend()
+    assert set(files_of(machine)) == names
+    machine.now_s += RETRY_S
+    assert_whole(machine)
+    assert names.isdisjoint(files_of(machine))
+
+
+@pytest.mark.parametrize("cause", ["size", "age", "clock", "key"])
+def test_a_copy_is_renewed(cause, monkeypatch):
+    machine = mirrored()
+    names = set(files_of(machine))
+    machine.now_s += RENEW_S - 200
+    machine.tend()
+    assert set(files_of(machine)) == names
+    if cause == "size":
+        monkeypatch.setattr(decisions, "SLACK_BYTES", 10_000)
+        machine.work(20)
+        machine.used_bytes = 2000
+    elif cause == "key":
+        machine.replace_key()
+    else:
+        machine.now_s += 201 if cause == "age" else -3 * RENEW_S
+    assert_whole(machine)
+    assert names.isdisjoint(files_of(machine))
+    assert_restores(machine)
+
+
+def test_a_new_master_key_opens_the_copies_before_they_are_renewed():
+    machine = mirrored()
+    names = set(files_of(machine))
+    machine.replace_key()
+    machine.mirror.tend(machine.need)
+    assert machine.choose()[1].doubts == []
+    machine.restart()
+    assert_whole(machine)
+    assert names.isdisjoint(files_of(machine))
+
+
+def test_a_mirror_that_is_not_wanted_goes_even_from_a_disk_that_was_away():
+    machine = mirrored()
+    mount(machine, "a", is_mounted=False)
+    machine.wanted = 0
+    machine.tend()
+    machine.restart()
+    mount(machine, "a")
+    machine.tend()
+    assert files_of(machine) == {}
+
+
+@pytest.mark.parametrize("restarts", [0, 1, 3])
+def test_the_old_copy_of_a_returning_disk_goes_without_a_word(restarts):
+    machine = mirrored()
+    mount(machine, "a", is_mounted=False)
+    for _ in range(restarts):
+        machine.restart()
+        machine.work()
+    machine.work()
+    machine.tend()
+    mount(machine, "a")
+    assert_whole(machine)
+
+
+def test_without_its_runs_a_node_keeps_and_reports_an_old_copy():
+    machine = mirrored(level=OLD)
+    mount(machine, "a", is_mounted=False)
+    machine.work()
+    machine.restart()
+    mount(machine, "a")
+    machine.tend()
+    (name,) = (name for name in machine.disks["a"].contents() if name in machine.problems()[0])
+    assert "discard-mirror" in machine.problems()[0]
+    machine.disks["a"].remove(name)
+    assert_whole(machine)
+
+
+@pytest.mark.parametrize("offset", [20, -60], ids=["header", "end"])
+@pytest.mark.parametrize("wanted", [2, 0])
+def test_an_unreadable_copy_is_kept_and_reported(offset, wanted):
+    machine = mirrored()
+    machine.stop()
+    disk, machine.wanted = machine.disks["a"], wanted
+    ((name, data),) = disk.contents().items()
+    disk.write_whole(name, data := data[:offset] + bytes(400) + data[offset:][400:])
+    machine.start()
+    renew(machine)
+    assert disk.contents()[name] == data
+    assert f"{name} is kept" in machine.problems()[0]
+
+
+def test_the_copy_of_an_unknown_node_stays_and_that_of_a_removed_shard_process_goes():
+    machine = mirrored()
+    machine.processes = Members({1, 5, 6}, {5})
+    for name in ("5-a.current", "6-a.current", "7-a.current", "notes.txt"):
+        machine.disks["c"].write_whole(name, bytes(200))
+    machine.tend()
+    machine.processes = Members({1, 6}, ())
+    machine.tend()
+    assert machine.disks["c"].names() == ["6-a.current", "7-a.current", "notes.txt"]
+    (problem,) = machine.problems()
+    assert "the cluster has no metadata node 7" in problem
+
+
+def test_interrupted_fills_leave_nothing_behind():
+    machine = mirrored()
+    for steps in (1, 2, 5):
+        machine.now_s += RENEW_S + 1
+        for _ in range(steps):
+            machine.mirror.tend(machine.need)
+        machine.restart()
+        assert len(files_of(machine)) == 2
+    assert_whole(machine)
+
+
+# --- going back in time
+
+
+def reverted(level=None, *, late="abc", restart=True):
+    """Return a machine whose system disk lacks changes, and the files on its data disks."""
+    machine = mirrored(level=level)
+    snapshot = machine.snapshot()
+    if restart:
+        machine.now_s += 5
+        machine.restart()
+    machine.work(3)
+    machine.revert(snapshot)
+    machine.now_s += 5
+    mount(machine, late, is_mounted=False)
+    return machine, files_of(machine)
+
+
+@BOTH_LEVELS
+@pytest.mark.parametrize("wanted", [2, 0])
+@pytest.mark.parametrize("restart", [False, True])
+def test_a_newer_copy_stops_the_node_after_it_has_overtaken_that_copy(level, wanted, restart):
+    machine, files = reverted(level, restart=restart)
+    machine.wanted, changes = wanted, changes_of(machine)
+    machine.start()
+    machine.work(9)
+    mount(machine, "abc")
+    with pytest.raises(MustRestore, match=r"has later changes.*discard-mirror /srv/a/\S+ /srv/b/"):
+        machine.tend()
+    assert files_of(machine) == files
+    machine.restore()
+    assert oracle.on_system_disk(machine) == changes
+
+
+@BOTH_LEVELS
+def test_a_newer_copy_survives_restarts_of_the_node_without_its_disk(level):
+    machine, files = reverted(level)
+    machine.start()
+    machine.work(9)
+    machine.restart()
+    mount(machine, "abc")
+    if level == OLD:
+        machine.tend()
+        assert len(machine.problems()) == 2
+    else:
+        with pytest.raises(MustRestore):
+            machine.tend()
+    assert files.items() <= files_of(machine).items()
+
+
+def test_a_copy_that_is_newer_only_in_its_log_stops_the_node():
+    machine = mirrored()
+    snapshot = machine.snapshot()
+    machine.write(2)
+    machine.revert(snapshot)
+    mount(machine, "ab", is_mounted=False)
+    machine.start()
+    mount(machine, "ab")
+    with pytest.raises(MustRestore):
+        machine.tend()
+
+
+def test_a_copy_under_a_later_master_key_stops_the_node():
+    machine = mirrored()
+    snapshot = machine.snapshot()
+    machine.replace_key()
+    machine.tend()
+    machine.revert(snapshot)
+    with pytest.raises(MustRestore, match=r"or its master\.key is damaged"):
+        machine.start()
+    assert_restores(machine)
+
+
+def test_a_node_that_is_reverted_with_its_memory_does_not_overwrite_its_copies():
+    machine = mirrored()
+    sizes = {copy: (copy.size, copy.written) for copy in machine.mirror._copies.current}
+    machine.work(3)
+    files = files_of(machine)
+    for copy, remembered in sizes.items():
+        copy.size, copy.written = remembered
+    machine.write()
+    with pytest.raises(MustRestore):
+        machine.tend()
+    assert files_of(machine) == files
+
+
+def test_the_node_starts_once_the_newer_copies_are_discarded():
+    machine, files = reverted(late="")
+    with pytest.raises(MustRestore):
+        machine.start()
+    for disk, name in files:
+        machine.disks[disk].remove(name)
+    machine.start()
+    machine.tend()
+    assert machine.copies() == TWO_COPIES
+
+
+def test_a_rebuilt_node_keeps_its_copies_until_it_has_caught_up():
+    machine = mirrored()
+    machine.stop()
+    machine.format_system()
+    machine.list_all()
+    Wal(machine.system).write([Record(Kind.RESET, GROUP, _position(0))])
+    machine.start(rebuilt=True)
+    machine.tend()
+    machine.restart()
+    machine.tend()
+    assert machine.copies()["a"] == [".current", ".rejected"]
+    machine.work(7)
+    machine.tend()
+    assert machine.copies() == TWO_COPIES
+
+
+def test_the_record_of_the_runs_is_bounded(monkeypatch):
+    monkeypatch.setattr(history, "RUNS_MAX", 3)
+    machine = mirrored()
+    for _ in range(5):
+        machine.restart()
+    assert len(history.decode(machine.history.read()).runs) == 3
+
+
+# --- a damaged source
+
+
+def flip_first_segment(machine):
+    flip(machine.system, 60, segments_of(machine)[0])
+
+
+def lose_last_batch(machine):
+    machine.write()
+    machine.system.open(segments_of(machine)[-1]).truncate(machine.log._offset - 30)
+    machine.system.open(segments_of(machine)[-1]).sync()
+
+
+DAMAGE = {
+    "log": flip_first_segment,
+    "last batch": lambda m: flip(m.system, -3, segments_of(m)[-1]),
+    "value": lambda machine: machine.store.flipped.add(FIRST_KEY),
+    "record": lambda machine: machine.store.delete(FIRST_KEY),
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGE)
+@pytest.mark.parametrize("finder", [renew, Machine.scrub])
+def test_a_damaged_source_is_repaired_and_not_copied(damage, finder):
+    machine = mirrored()
+    machine.write()
+    DAMAGE[damage](machine)
+    finder(machine)
+    assert oracle.on_system_disk(machine) == changes_of(machine)
+    assert_whole(machine)
+    assert machine.scrub() == []
+
+
+def test_a_repair_keeps_the_changes_that_are_made_meanwhile():
+    machine = mirrored()
+    DAMAGE["record"](machine)
+    flip(machine.system, 60, segments_of(machine)[-1])
+    for step, _ in enumerate(machine.mirror.repair()):
+        if step % 40 == 0:
+            machine.work()
+    assert oracle.on_system_disk(machine) == changes_of(machine)
+
+
+@pytest.mark.parametrize("damage", [flip_first_segment, DAMAGE["last batch"], lose_last_batch])
+def test_a_start_restores_the_log_from_the_mirror(damage):
+    machine = mirrored()
+    machine.write()
+    damage(machine)
+    machine.restart()
+    assert oracle.on_system_disk(machine) == changes_of(machine)
+    assert machine.copies() == TWO_COPIES
+
+
+def test_a_source_beyond_repair_is_reported_and_stops_the_node_before_the_copies_grow_on():
+    machine = mirrored()
+    machine.store.put(SLOT + b"made up", b"by damage")
+    renew(machine)
+    assert "run cfs node restore-meta" in machine.problems()[0]
+    with pytest.raises(Corrupt):
+        list(machine.mirror.repair())
+    machine.work(3)
+    machine.tend()
+    machine.used_bytes = -(1 << 26)
+    with pytest.raises(MustRestore, match="is damaged"):
+        machine.tend()
+    assert_restores(machine)
+
+
+def test_scrub_finds_a_damaged_copy_which_is_then_replaced():
+    machine = mirrored()
+    flip(machine.disks["a"], 500)
+    (damage,) = machine.scrub()
+    assert damage.startswith("/srv/a/")
+    assert machine.mirror.complete == [Path("/srv/b")]
+    assert_whole(machine)
+    assert machine.scrub() == []
+
+
+@pytest.mark.parametrize("keys", [3, 1000])
+def test_the_state_is_replayed_exactly_in_any_number_of_passes(keys, monkeypatch):
+    monkeypatch.setattr(replay, "KEYS_MAX", keys)
+    machine = Machine()
+    machine.work(20)
+    for _ in range(12):
+        machine.mirror.tend(machine.need)
+        machine.work()
+    machine.tend()
+    before = machine.store.contents()
+    assert_restores(machine)
+    assert machine.store.contents() == before
+
+
+# --- restoring
+
+
+def test_a_copy_whose_partner_is_lost_is_not_called_current():
+    machine = mirrored("ab")
+    with pytest.raises(
+        Refused, match=r"lost disk /srv/b may have had later changes.*--accept-loss"
+    ):
+        machine.choose("a", lost="b")
+    assert_restores(machine, "a", lost="b", accept_loss=True)
+
+
+def test_a_copy_whose_partner_has_gone_from_its_disk_is_not_called_current():
+    machine = mirrored()
+    machine.disks["b"].remove(*machine.disks["b"].names())
+    with pytest.raises(Refused, match="no other disk has a copy that confirms"):
+        machine.choose()
+
+
+def test_a_partner_that_went_back_in_time_confirms_nothing():
+    machine = mirrored()
+    image = machine.disks["b"].image()
+    machine.work(6)
+    machine.disks["b"].revert(image)
+    with pytest.raises(Refused, match="no other disk has a copy that confirms"):
+        machine.choose()
+
+
+def test_the_only_data_disk_confirms_itself():
+    assert_restores(mirrored("a"))
+
+
+@pytest.mark.parametrize(
+    ("offsets", "doubt"),
+    [
+        ((20, None), "cannot be read"),
+        ((-3, -3), "the last write to .* is damaged"),
+        ((-3, None), ""),
+        ((500, None), ""),
+    ],
+)
+def test_damage_is_a_doubt_only_where_it_may_hide_a_change(offsets, doubt):
+    machine = mirrored()
+    machine.write()
+    for name, offset in zip("ab", offsets, strict=True):
+        if offset:
+            flip(machine.disks[name], offset)
+    if doubt:
+        with pytest.raises(Refused, match=doubt):
+            machine.choose()
+    else:
+        assert_restores(machine)
+
+
+def test_a_copy_is_not_current_if_a_damaged_one_has_later_writes():
+    machine = mirrored()
+    image = machine.disks["a"].image()
+    machine.write()
+    machine.disks["a"].revert(image)
+    flip(machine.disks["b"], 500)
+    with pytest.raises(Refused, match="has later writes, but cannot be restored"):
+        machine.choose()
+
+
+def test_damaged_copies_restore_nothing():
+    machine = mirrored()
+    for name in "ab":
+        flip(machine.disks[name], 500)
+    with pytest.raises(NotFound, match="no complete mirror"):
+        machine.choose(accept_loss=True)
+
+
+def test_a_disk_with_later_changes_stops_a_node_that_was_restored_without_it():
+    machine = mirrored()
+    mount(machine, "a", is_mounted=False)
+    machine.work()
+    machine.tend()
+    machine.work()
+    mount(machine, "a")
+    machine.restore("a", lost="bc", accept_loss=True)
+    mount(machine, "bc", is_mounted=False)
+    machine.start()
+    mount(machine, "bc")
+    machine.list_all()
+    with pytest.raises(MustRestore):
+        machine.tend()
+    assert_restores(machine, accept_loss=True)
+
+
+@BOTH_LEVELS
+def test_a_restored_node_neither_fears_nor_resumes_the_copies_that_were_given_up(level):
+    machine = mirrored("ab", level)
+    mount(machine, "a", is_mounted=False)
+    machine.work(3)
+    mount(machine, "a")
+    flip(machine.disks["b"], 500)
+    machine.restore(accept_loss=True)
+    machine.list_all()
+    machine.start()
+    machine.tend()
+    assert machine.copies()["b"] == [".current", ".rejected"]
+
+
+@BOTH_LEVELS
+@pytest.mark.parametrize("rounds", [1, 9])
+def test_two_histories_need_the_operators_choice(level, rounds):
+    machine, files = reverted(level, late="ab")
+    first = changes_of(machine)
+    machine.start()
+    machine.tend()
+    machine.work(rounds)
+    mount(machine, "ab")
+    with pytest.raises(Refused, match=r"have different changes|may have changes that"):
+        machine.choose()
+    machine.restore(accept_loss=True)
+    is_recognized = level > OLD or rounds == 1
+    assert (oracle.on_system_disk(machine) == first) == is_recognized
+    machine.list_all()
+    machine.start()
+    machine.tend()
+    assert is_recognized or files.items() <= files_of(machine).items()
