@@ -13,12 +13,20 @@ from cfs.cli.calls import call_admin
 from cfs.core.api import admin as api
 from cfs.core.errors import Refused
 from cfs.fs.display.escaping import quoted
+from cfs.fs.meta.mirror.copy_format import files_on
 from cfs.fs.store import identity
 
 
 def require_unused(disks: Iterable[Path], meta: Path) -> None:
     """Raise Refused if a disk for a new cluster holds the data of an earlier one."""
     used = [disk for disk in disks if disk.is_dir() and identity.peek(disk)]
+    if used and not any(map(files_on, used)):
+        raise Refused(
+            f"{quoted(used[0])} holds the data of a cluster, but these disks have no mirror of its "
+            "metadata: if the cluster has other machines, run cfs node join with a new --name and "
+            "these disks; otherwise add the missing disks, or restore a backup with cfs admin "
+            "restore; for a new cluster, empty the disks"
+        )
     if used:
         options = " ".join(f"--disk {quoted(disk)}" for disk in used)
         raise Refused(

@@ -14,11 +14,13 @@ from rich.table import Table
 
 from cfs.cli import joining, unit_disks, units
 from cfs.cli.calls import call_admin, call_root
+from cfs.cli.commands.status import fetch
 from cfs.cli.location import OneAdministrator
 from cfs.cli.member_names import member_named
 from cfs.cli.output.placement import Domain
 from cfs.cli.output.report import Events, Json, report
 from cfs.cli.output.screen import Console
+from cfs.cli.waiting import poll_while
 from cfs.core.api import admin as api
 from cfs.core.api import root
 from cfs.core.api.cluster import Role
@@ -27,6 +29,7 @@ from cfs.core.errors import NotFound, Refused
 from cfs.fs.disk.whole import make_directory
 from cfs.fs.display.escaping import one_line
 from cfs.fs.membership.directory import Membership, NodeDirectory
+from cfs.fs.membership.moves import Move, pending
 from cfs.fs.node import address
 from cfs.fs.node.configuration import (
     Configuration,
@@ -38,6 +41,8 @@ from cfs.net.certificates import make_request, new_key
 from cfs.net.identity import Identity
 from cfs.net.token import decode_token, decode_tokens, encode_tokens
 
+MOVE_S = 60.0
+"""How long a new administrator waits for a metadata node to announce its new address."""
 WIDTH = 140
 Directory = Annotated[Path, typer.Option("--dir", help="Directory of the identity.")]
 
@@ -358,6 +363,7 @@ def create_admin(directory: Path, admin: Path, name: str) -> None:
     node_directory = NodeDirectory(directory)
     if node_directory.membership().role != Role.META:
         raise Refused(f"{directory} is not a metadata node's directory; specify one with --dir")
+    moves = _await_own_move(node_directory)
     key = new_key()
     request = root.RenewCertificate(csr=make_request(key), administrator=name)
     reply = call_root(directory, ROOT_RENEW, request)
@@ -372,9 +378,21 @@ def create_admin(directory: Path, admin: Path, name: str) -> None:
         authority=reply.map.authority,
     )
     make_directory(admin)
+    admin_home.write_moves(moves)
     admin_home.save_map(reply.map)
     write_configuration(admin, Configuration(node=NodeSection(name=name, role="admin")))
     admin_home.write_identity(member, identity)
+
+
+def _await_own_move(home: NodeDirectory) -> tuple[Move, ...]:
+    """Wait until the map has a readdressed node's new address, which tokens take from there.
+
+    Returns the address changes that the node knew of before.
+    """
+    moves, node_id = home.moves(), home.membership().node_id
+    if own := [move for move in moves if move.node_id == node_id]:
+        poll_while(lambda: pending(own, fetch(home.path).map), bool, MOVE_S)
+    return moves
 
 
 def _members(directory: Path) -> list[dict[str, Any]]:

@@ -31,6 +31,7 @@ from cfs.fs.node import processes
 ELECTION_WAIT_S = 10.0
 """How long to wait for the leader elections that stopping the node may have caused."""
 _PARTS = ("wal", "state")
+_RESTORE = "restore its mirror with cfs node restore-meta, or else a metadata backup"
 
 
 def rebuild_meta(
@@ -55,6 +56,9 @@ def _rebuild(directory: Path, *, discard: bool, as_json: bool) -> None:
     if member.role != Role.META:
         raise Refused(f"{directory} is a {member.role} node; specify a metadata node with --dir")
     processes.require_stopped(directory, member.name)
+    stored = node_directory.load_map()
+    if stored is not None and sum(node.is_meta_node for node in stored.nodes) == 1:
+        raise Refused(f"{member.name} is the only metadata node: {_RESTORE}")
     terms = {node_directory: terms_after_elections(directory, member.node_id)}
     cluster_map = fetch(directory).map
     for node in cluster_map.nodes:
@@ -128,7 +132,7 @@ def starting_terms(status: Status, node_id: int) -> dict[int, int]:
             continue
         name = "the root group" if group.group == 0 else f"shard {group.group - 1}"
         if len(group.voters) == 1:
-            raise Refused(f"{name} has no other replica: restore it from a backup")
+            raise Refused(f"{name} has no other replica: {_RESTORE}")
         if group.group not in with_leader:
             raise Refused(
                 f"{name} has no leader now: start its other metadata nodes first; if "

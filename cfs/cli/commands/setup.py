@@ -28,7 +28,7 @@ from cfs.fs.disk import media
 from cfs.fs.display.escaping import quoted
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node import address
-from cfs.fs.node.configuration import FILE_NAME
+from cfs.fs.node.configuration import FILE_NAME, load
 from cfs.fs.node.quantity import (
     ConfigurationError,
     parse_host,
@@ -81,13 +81,17 @@ def setup(
     if is_new:
         _create(host, paths, name or "cfs", node or _machine_name(host), domain, profile)
     member = NodeDirectory(meta).membership()
+    # Before the start, which would fail at a former address.
+    _require_same("host", host, load(meta / FILE_NAME).node.host or member.host)
     units.start([units.UNITS[Role.META]], as_json=as_json)
     if not NodeDirectory(admin).exists():
         members.create_admin(meta, admin, "admin")
     status = fetch(admin)
     current = status.map.node(member.node_id)
     assert current is not None
-    _require_same(status, member.node_id, name=name, node=node, host=host, domain=domain)
+    _require_same("name", name, status.map.name)
+    _require_same("node", node, current.name)
+    _require_same("domain", domain, current.domain)
     if profile and parse_profile(profile) != status.map.profile:
         raise Refused("the cluster has another profile: omit --profile; see cfs admin profile set")
     machine = joining.JoinOptions(name=member.name, host=host, domain=current.domain, disks=paths)
@@ -146,23 +150,11 @@ def _machine_name(host: str) -> str:
     return parse_name(os.uname().nodename.partition(".")[0], "node name")
 
 
-def _require_same(status: Status, node_id: int, **options: str) -> None:
+def _require_same(option: str, value: str, actual: str) -> None:
     """Raise Refused if an option contradicts the existing cluster."""
-    node = status.map.node(node_id)
-    assert node is not None
-    member = NodeDirectory(units.BASE_DIRECTORY / Role.META).membership()
-    actual = {
-        "name": status.map.name,
-        "node": node.name,
-        "host": member.host,
-        "domain": node.domain,
-    }
-    for option, value in options.items():
-        if value not in ("", actual[option]):
-            advice = ", or first run cfs node readdress" if option == "host" else ""
-            raise Refused(
-                f"this machine was set up with --{option} {actual[option]}: write that{advice}"
-            )
+    if value not in ("", actual):
+        advice = f", or first run cfs node readdress {actual}={value}" if option == "host" else ""
+        raise Refused(f"this machine was set up with --{option} {actual}: write that{advice}")
 
 
 def _join(role: Role, machine: joining.JoinOptions) -> None:

@@ -2,16 +2,21 @@
 
 import os
 from contextlib import closing
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 
-from cfs.cli import unit_disks, units, up_disks
-from cfs.cli.commands import setup
+from cfs.cli import unit_disks, units, up_disks, waiting
+from cfs.cli.commands import members, setup
+from cfs.cli.commands.readdress import readdress
 from cfs.core.api.cluster import Profile
 from cfs.core.errors import CfsError
 from cfs.fs.disk import media
 from cfs.fs.disk.real import RealDirectory
 from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.meta.mirror.directory import RealMirrorDirectory
 from cfs.fs.node.configuration import (
     Configuration,
     ConfigurationError,
@@ -56,12 +61,20 @@ def run(tmp_path, monkeypatch):
         (("a", "b", "a"), {}, "is given twice"),
         (("a", "b"), {"profile": "2+1"}, "needs 3 disks on separate devices"),
         (("a", "b"), {"host": "192.0.2.1"}, "is not this machine"),
-        (("a", "used"), {}, "run 'cfs node restore-meta --dir .*meta --master-key FILE --disk"),
+        (("a", "used"), {}, "no mirror of its metadata: if .* other machines, run cfs node join"),
+        (
+            ("used", "mirror"),
+            {},
+            "run 'cfs node restore-meta --dir .*meta --master-key FILE --disk",
+        ),
     ],
 )
 def test_an_unsafe_layout_creates_nothing(run, tmp_path, disks, options, message):
-    with closing(RealDirectory(tmp_path / "used")) as disk:
-        identity.identify(disk, name="", cluster_id=bytes(16), node_id=2, entropy=SystemEntropy())
+    ids = {"cluster_id": bytes(16), "node_id": 2}
+    for name in ("used", "mirror"):
+        with closing(RealDirectory(tmp_path / name)) as disk:
+            identity.identify(disk, name="", entropy=SystemEntropy(), **ids)
+    RealMirrorDirectory(tmp_path / "mirror").open("1-a.current", create=True).close()
     with pytest.raises(CfsError, match=message):
         run(*disks, **options)
     assert list(units.BASE_DIRECTORY.iterdir()) == []
@@ -87,6 +100,32 @@ def test_the_profile_follows_the_devices_unless_it_is_chosen(run, disks, options
     with pytest.raises(Started):
         run(*disks, **options)
     assert NodeDirectory(units.BASE_DIRECTORY / "meta").load_map().profile == profile
+
+
+def test_another_host_is_refused_before_the_node_starts_unless_it_was_readdressed(run):
+    with pytest.raises(Started):
+        run("a", "b")
+    with pytest.raises(CfsError, match=r"set up with --host localhost.*readdress localhost=127"):
+        run("a", "b", host="127.0.0.2")
+    readdress(["localhost=127.0.0.2"], units.BASE_DIRECTORY)
+    with pytest.raises(Started):
+        run("a", "b", host="127.0.0.2")
+
+
+def test_a_new_administrator_waits_until_the_node_has_announced_its_address(run, monkeypatch):
+    with pytest.raises(Started):
+        run("a", "b")
+    meta = NodeDirectory(units.BASE_DIRECTORY / "meta")
+    old = meta.load_map()
+    new = replace(old, nodes=tuple(replace(node, host="127.0.0.2") for node in old.nodes))
+    readdress(["localhost=127.0.0.2"], meta.path)
+    maps = [old, old, new]
+    monkeypatch.setattr(members, "fetch", lambda _path: SimpleNamespace(map=maps.pop(0)))
+    monkeypatch.setattr(waiting, "PAUSE_S", 0)
+    monkeypatch.setattr(members, "call_root", mock.Mock(side_effect=Started))
+    with pytest.raises(Started):
+        members.create_admin(meta.path, meta.path.with_name("second"), "second")
+    assert maps == []
 
 
 def test_the_console_gets_the_name_of_the_host_unless_the_operator_overrides_it(
