@@ -59,6 +59,8 @@ LOST_DELEGATIONS = 12
 """From this level, a directory records its changes for a client that has lost its delegation."""
 MIRROR_RUNS = 12
 """From this level, a mirrored metadata node stores its runs, and so recognizes a lost history."""
+LAST_WRITERS = 12
+"""From this level, a file records the session that has last changed its data."""
 NATIVE_JOURNALS = 11
 """From this level, the native engine of a metadata node stores journal records."""
 DIRECTORY_JOURNALS = 11

@@ -96,7 +96,7 @@ STATES = (
         "An undeleted directory is a new inode too. Unchanged files are not replaced.",
         attributes=(
             *("btime_ns", "ctime_ns", "generation", "version", "data_version", "hlc"),
-            *("volume", "flags"),
+            *("volume", "flags", "writer", "writer_since"),
         ),
     ),
     State(

@@ -58,7 +58,7 @@ from cfs.core.api.session import RenewReply as RenewReply
 from cfs.core.api.xattr import GetXattr as GetXattr
 from cfs.core.api.xattr import ListXattr as ListXattr
 from cfs.core.api.xattr import XattrReply as XattrReply
-from cfs.core.levels import NOTIFICATIONS, Since
+from cfs.core.levels import LAST_WRITERS, NOTIFICATIONS, Since
 
 
 class Lease(enum.IntEnum):
@@ -399,6 +399,11 @@ class OpResult(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The first inode number of a reserved range, or the inode made by a cross-shard create.
 
     It is set for `ReserveInos` and for a cross-shard `Create`.
+    """
+    own_since: Annotated[tuple[int, ...], Since(LAST_WRITERS)] = ()
+    """For each inode of an `Acquire`, the data version since which only this session changed it.
+
+    It is 0 if another session made the last change, and the tuple is empty if all are 0.
     """
 
 

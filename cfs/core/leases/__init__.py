@@ -6,5 +6,6 @@ fate     whether a client stores or discards a file's uncommitted data, or must 
 
 Each event is a method that changes the state and returns what the caller must do. Messages, timers
 and caches are left to `cfs.fs.client.leases` and `cfs.fs.meta.leases`, and so is the trust in a
-session as a whole. `tests/model/lease_world.py` explores the first two together.
+session as a whole. `tests/model/lease_world.py` explores the first two together, and
+`tests/model/fate_world.py` adds the third.
 """

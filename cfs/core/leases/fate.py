@@ -117,21 +117,28 @@ class Fate(msgspec.Struct, gc=False):
 
     def locks_lost(self, ino: int) -> None:
         """Note that the client has lost its locks on a file."""
-        if ino in self.locks:
-            self._reach(State.FORFEITED)
+        self._reach(State.FORFEITED, sent=ino in self.sent_locks, unsent=ino in self.unsent_locks)
+
+    def locks_ended(self, ino: int, holders: Collection[int | None]) -> None:
+        """Note that other clients may lock a file, on which the `holders` had locks."""
+        wrote = any(writer is not None and writer in holders for writer in self.writers)
+        sent, unsent = wrote or ino in self.sent_locks, wrote or ino in self.unsent_locks
+        self._reach(State.UNLOCKED, sent=sent, unsent=unsent)
 
     def program_stopped(self, program: int) -> None:
         """Note that a program has lost an exclusive lock or a name."""
         if program in self.writers:
             self._reach(State.FORFEITED)
 
-    def unlocked(self) -> None:
-        """Note that other clients may take a lock under which the data may have been written."""
+    def handle_fenced(self) -> None:
+        """Note that a writable handle of the file has lost a lock, which may be on any file."""
         self._reach(State.UNLOCKED)
 
-    def _reach(self, state: State) -> None:
-        self.sent = self.sent and max(self.sent, state)
-        self.unsent = self.unsent and max(self.unsent, state)
+    def _reach(self, state: State, *, sent: bool = True, unsent: bool = True) -> None:
+        if sent and self.sent:
+            self.sent = max(self.sent, state)
+        if unsent and self.unsent:
+            self.unsent = max(self.unsent, state)
 
     # --- verdicts
 

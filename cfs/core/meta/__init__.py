@@ -35,6 +35,7 @@ link_notes         trash records for removed hard links
 versions           old record versions kept for snapshots
 history            a read-only view of a snapshot
 sessions           exactly-once operations and their stored replies
+last_writer        the session that has last changed a file's data
 namespace          create, unlink, rmdir, link, unnamed files
 renaming           rename within the shard
 annexes            hidden subdirectories for gateway state

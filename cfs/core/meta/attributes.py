@@ -11,14 +11,14 @@ from cfs.core.api.access_times import Accessed, is_due
 from cfs.core.api.attr import TIME_MAX
 from cfs.core.api.meta import Attr, SetAttr
 from cfs.core.errors import FsError
-from cfs.core.meta import access, change, files, protection
+from cfs.core.meta import access, change, files, last_writer, protection
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.namespace import check_owner
 from cfs.core.meta.records import Inode
 from cfs.core.meta.results import Done
 
 
-def set_attributes(draft: Draft, _session: int, op: SetAttr) -> tuple[Attr, ...]:
+def set_attributes(draft: Draft, session: int, op: SetAttr) -> tuple[Attr, ...]:
     """Change an inode's attributes (`SetAttr`) and set its ctime to the operation's time.
 
     A size change also sets mtime, unless one is given.
@@ -29,6 +29,7 @@ def set_attributes(draft: Draft, _session: int, op: SetAttr) -> tuple[Attr, ...]
     protection.check_attributes(draft, inode, op)
     resized = op.size is not None and op.size != inode.size
     if op.size is not None and resized:
+        inode = last_writer.changing(inode, draft.writer(session))
         inode = files.resize(draft, op.ino, inode, op.size)
     fields = change.attributes(inode, op, now, resized=resized)
     return (draft.set_inode(op.ino, replace(inode, **fields, hlc=draft.now)),)

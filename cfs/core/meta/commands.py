@@ -621,6 +621,8 @@ class Batch(msgspec.Struct, frozen=True, array_like=True):
     commands: tuple[Command, ...]
     expiry_ns: Annotated[int, levels.Since(levels.TRUSTED_TIME)] = 0
     """A time that has certainly been reached, by which retention ends; 0 uses the shard's clock."""
+    records_writers: Annotated[bool, levels.Since(levels.LAST_WRITERS)] = False
+    """Whether a change of a file's data records its session; see `last_writer`."""
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -59,7 +59,7 @@ def copy(draft: Draft, session: int, op: CopyRange) -> tuple[Attr, ...]:
     collection.check_usable(draft, source_tiles)
     target = trimming.trim_for_growth(draft, op.ino, target, size)
     tiles = _own_inline(draft, op, source_tiles)
-    after = files.write_extents(draft, op.ino, target, tiles, size, op.mtime_ns)
+    after = files.write_extents(draft, session, op.ino, target, tiles, size, op.mtime_ns)
     return after, draft.inode(op.source).attr(op.source)
 
 

@@ -68,6 +68,8 @@ class Draft:
         self.ledger = Ledger(kv)
         self.volume: int | None = None
         """`ClientOps.volume` of the operations that are being applied."""
+        self.records_writers = False
+        """See `Batch.records_writers`."""
         self.work = 0
         """The work that the batch has done for volumes; see `work`."""
         self.now = 0
@@ -229,6 +231,10 @@ class Draft:
         """Store an inode and return its attributes."""
         self._inodes[ino] = inode
         return inode.attr(ino)
+
+    def writer(self, session: int) -> int:
+        """Return the session to record as a file's last writer, or 0 below level 12."""
+        return session if self.records_writers else 0
 
     def drop_inode(self, ino: int) -> None:
         """Remove an inode."""

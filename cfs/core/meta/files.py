@@ -20,6 +20,7 @@ from cfs.core.meta import (
     collection,
     extents,
     keys,
+    last_writer,
     leases,
     pages,
     protection,
@@ -64,11 +65,12 @@ def commit(draft: Draft, session: int, op: Commit) -> tuple[Attr, ...]:
     inode = trimming.trim_for_growth(draft, op.ino, inode, size)
     new = op.extents if inode.protection is None else _appended(op.extents, inode.size)
     tiles = [_to_stored(draft, op.ino, extent) for extent in new]
-    return (write_extents(draft, op.ino, inode, tiles, size, op.mtime_ns, op.ctime_ns),)
+    return (write_extents(draft, session, op.ino, inode, tiles, size, op.mtime_ns, op.ctime_ns),)
 
 
 def write_extents(
     draft: Draft,
+    session: int,
     ino: int,
     inode: Inode,
     tiles: list[Extent],
@@ -93,7 +95,7 @@ def write_extents(
     changed = int(bool(tiles) or size != inode.size)
     written_ns = draft.now if mtime_ns is None else mtime_ns
     after = replace(
-        inode,
+        last_writer.changing(inode, draft.writer(session)) if changed else inode,
         size=size,
         allocated=inode.allocated + difference,
         mtime_ns=written_ns,

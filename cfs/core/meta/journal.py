@@ -20,7 +20,16 @@ from cfs.core.api.meta import Commit, ExtentKind
 from cfs.core.api.volumes import DEFAULT_SCOPE, WHOLE_CLUSTER, Scope
 from cfs.core.errors import Condemned, FsError, Malformed, Unavailable
 from cfs.core.kv import Reader
-from cfs.core.meta import announcing, files, key_floors, mirror, needs, queue_journal, read
+from cfs.core.meta import (
+    announcing,
+    files,
+    key_floors,
+    last_writer,
+    mirror,
+    needs,
+    queue_journal,
+    read,
+)
 from cfs.core.meta.commands import Replay, ReplayQueue
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.results import Done
@@ -132,7 +141,8 @@ def replay(draft: Draft, command: Replay) -> Done:
             draft.commit()
     except (FsError, Condemned, Unavailable, OverflowError):
         draft.rollback()
-    after = replace(draft.inode(journal.ino), data_version=journal.data_version + 1)
+    inode = last_writer.changing(draft.inode(journal.ino), draft.writer(journal.session))
+    after = replace(inode, data_version=journal.data_version + 1)
     draft.set_inode(journal.ino, after)
     announcing.written(draft, journal.session, journal.ino)
     return Done()

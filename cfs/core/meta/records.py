@@ -82,6 +82,9 @@ class Inode(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     volume: Annotated[int, levels.Since(levels.VOLUMES)] = 0
     xattr_bytes: Annotated[int, levels.Since(levels.VOLUMES)] = 0
     """The space that extended attributes take; always 0 in the default volume. See `quota`."""
+    writer: Annotated[int, levels.Since(levels.LAST_WRITERS)] = 0
+    writer_since: Annotated[int, levels.Since(levels.LAST_WRITERS)] = 0
+    """The session that has made all of a file's data versions above this one; see `last_writer`."""
 
     def attr(self, ino: int) -> Attr:
         """Return the inode's attributes as `stat` shows them."""

@@ -24,6 +24,7 @@ import errno
 from msgspec.structs import replace
 
 from cfs.core.api.meta import (
+    Acquire,
     OpResult,
     ReserveInos,
 )
@@ -40,6 +41,7 @@ from cfs.core.levels import Newer
 from cfs.core.meta import (
     file_locks,
     keys,
+    last_writer,
     leases,
     lost_delegations,
     receipts,
@@ -281,6 +283,9 @@ def _apply(draft: Draft, session: int, seq: int, op: ClientOp) -> OpResult:
             receipts.store(draft, request_id)
         outcome = OPERATIONS[type(op)].apply(draft, session, op)
         result = OpResult(ino=outcome) if isinstance(outcome, int) else OpResult(attrs=outcome)
+        if type(op) is Acquire:
+            own = tuple(last_writer.own_since(draft.inode(a.ino), session) for a in result.attrs)
+            result = replace(result, own_since=own if any(own) else ())
         lost_delegations.observe(draft, session, op, result.attrs)
         if draft.state.event_clock:
             watching.observe(draft, session, op, result.attrs)

@@ -134,6 +134,7 @@ class Shard:
         """Apply one Raft log entry and return one result per command."""
         batch = decode_committed(decode_batch, command, index)
         draft = Draft(kv, self.site, self.shard, batch.time_ns, batch.expiry_ns)
+        draft.records_writers = batch.records_writers
         results: list[Any] = []
         for item in batch.commands:
             if type(item) is ClientOps:

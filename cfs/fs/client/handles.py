@@ -149,7 +149,7 @@ class Handles:
         self._ledger.fence(fh, pids)
         file.end_loan()
         if handle.writes:
-            file.fate.unlocked()
+            file.fate.handle_fenced()
 
     def fence_owner(self, ino: int, fhs: Collection[int], pids: Collection[int]) -> None:
         """Fence the handles of an owner that has lost its locks on a file.

@@ -3,6 +3,7 @@
 file       a file's size, cached layout and dirty data
 dirty      the interval map of one file's dirty data
 ownership  all `File` objects and their WRITE leases
+legacy_own_changes  below level 12, infers which changes of a file were the client's own
 writeback  flushes dirty data on a timer, under pressure, on recall and on fsync
 ordering   stores dirty data ahead of removals, renames and unlocks
 stream     uploads a large file while it is being written

@@ -15,6 +15,7 @@ Invariant: `flushing` changes only while `flush_lock` is held.
 
 from __future__ import annotations
 
+import enum
 import stat
 from bisect import bisect_right
 from collections.abc import Callable
@@ -43,6 +44,16 @@ RANDOM_READ_DIVISOR = 16
 """Divisor of the extent prefetch size for random reads of a file with too many extents to cache."""
 _OFFSET = attrgetter("offset")
 _INLINE = ExtentKind.INLINE
+
+
+class CommitState(enum.Enum):
+    """How far the commit of the data that is being flushed has come."""
+
+    UNQUEUED = enum.auto()
+    QUEUED = enum.auto()
+    """It is in its lane, and so ahead of any new operation."""
+    CHAINED = enum.auto()
+    """It is queued, and its failure stops the operations that depend on it."""
 
 
 class Streaming(Protocol):
@@ -79,8 +90,7 @@ class File:
         "base_version",
         "changes",
         "charged",
-        "commit_chained",
-        "commit_queued",
+        "commit",
         "cut_to",
         "dirty",
         "dirty_since",
@@ -111,7 +121,6 @@ class File:
         "tiles_end",
         "tiles_epoch",
         "tiles_start",
-        "unanswered_times",
         "version",
         "volume",
         "was_closed",
@@ -155,12 +164,7 @@ class File:
         """Target size of a truncate in progress; committed data beyond it must not be read."""
         self.dirty_since = self.flush_after = self.lend_after = 0.0
         self.flush_lock = FifoLock()
-        self.commit_queued = self.commit_chained = False
-        """Whether the metadata commit of the file data being flushed is in the send queue.
-
-        It is then ahead of any new operation. Only if it is also chained does its failure stop the
-        operations that depend on it.
-        """
+        self.commit = CommitState.UNQUEUED
         self.abandoned_changes: tuple[PendingOp, ...] = ()
         """The changes of data or size that were sent, and whose callers left before the reply."""
         self.stream: Streaming | None = None
@@ -170,13 +174,6 @@ class File:
         """Identifies the lease held at the file's last successful `fsync`.
 
         The value is a lease generation, or -1 after a failed commit.
-        """
-        self.unanswered_times: tuple[int | None, int | None] | None = None
-        """The mtime and ctime of a journaled write that may or may not have become durable.
-
-        It is the only record in the file's fsync journal, and was not acknowledged.
-
-        The leader may have replayed that record, which would explain the next data version.
         """
         self.acquiring = FifoLock()
         self.error_count = 0
@@ -223,6 +220,11 @@ class File:
         return self.fate.writers
 
     @property
+    def commit_queued(self) -> bool:
+        """Whether the commit of the data that is being flushed is in its lane."""
+        return self.commit is not CommitState.UNQUEUED
+
+    @property
     def attrs_predictable(self) -> bool:
         """Whether the client can predict a file's attributes after its dirty data is flushed.
 
@@ -256,14 +258,13 @@ class File:
         self.local_locks_epoch = self.inode.epoch
         self.has_first_lease = True  # until a WRITE lease is granted again
 
-    def judge(self, attr: Attr, *, knows_locks: bool) -> Verdict:
+    def judge(self, attr: Attr, own_since: int, *, knows_locks: bool) -> Verdict:
         """Decide on a suspect file's data, given the attributes of a new WRITE lease."""
-        is_replayed = self.unanswered_times == (attr.mtime_ns, attr.ctime_ns)
         appends = self.dirty.start >= self.base_size
         grant = Grant(
             base_version=self.base_version,
             data_version=attr.data_version,
-            own_since=attr.data_version - is_replayed,
+            own_since=own_since,
             is_permitted=protection.permits_write(attr.protection, appends=appends),
             knows_locks=knows_locks,
         )
@@ -272,7 +273,6 @@ class File:
     def take_write(self, attr: Attr) -> None:
         """Record a file's new WRITE lease, once any data that may not be stored is discarded."""
         self.has_first_lease = False
-        self.unanswered_times = None
         self.protection = attr.protection
         self.storage_class = attr.storage_class
         self.volume = attr.volume
@@ -399,6 +399,11 @@ class File:
         if tiles is not None:
             self.store_tiles(tiles, 0, size)
         return change
+
+    def begin_flush(self, taken: Dirty) -> None:
+        """Begin a flush, whose data is or will be in `taken`."""
+        self.flushing, self.commit = taken, CommitState.UNQUEUED
+        self.fate.send()
 
     def flush_more(self) -> int:
         """Add a file's new dirty data to its running flush; return the change in memory use."""

@@ -134,8 +134,8 @@ class Ordering:
         if self._queue.length:
             await self._queue.drained(deadline)
         for file in files:
-            if (file in left or file.suspect) and file.fate.is_under(ino, holders):
-                file.fate.unlocked()
+            if file in left or file.suspect:
+                file.fate.locks_ended(ino, holders)
 
     def hasten(self, ino: int, holder: Program) -> None:
         """Start to store the changes under a lock that was released within this client.

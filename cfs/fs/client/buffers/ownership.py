@@ -24,6 +24,7 @@ from cfs.core.leases.fate import Fate, Verdict
 from cfs.core.ledger import Ledger
 from cfs.fs.client.buffers.buffer import Buffer
 from cfs.fs.client.buffers.file import File
+from cfs.fs.client.buffers.legacy_own_changes import LegacyOwnChanges
 from cfs.fs.client.buffers.losses import Losses
 from cfs.fs.client.buffers.split_append import SplitAppends
 from cfs.fs.client.inodes.cache import Cache
@@ -86,6 +87,7 @@ class Ownership:
         """Files that may have uncommitted data."""
         self.closed: dict[File, float] = {}
         """Those of them that were closed since, with the time; see `ordering`."""
+        self.legacy = LegacyOwnChanges(session.level)
         self.split_appends = SplitAppends()
         self._leases = leases
         self._session = session
@@ -164,6 +166,7 @@ class Ownership:
         del self.files[file]
         self._maybe_leased.pop(file, None)
         self.mark_clean(file)
+        self.legacy.forget(file)
         file.inode.file = None
         file.inode.refs -= 1
 
@@ -234,10 +237,12 @@ class Ownership:
     ) -> None:
         """Send one `Acquire`, and call `adopt` with each granted inode and its request token.
 
-        Nothing is sent while a release keeps the grant out.
+        A suspect file goes to `granted` instead. Nothing is sent while a release keeps the grant
+        out.
         """
-        if inode.file is not None:
-            await _count_abandoned_changes(inode.file, deadline)
+        if (file := inode.file) is not None:
+            await _await_abandoned_changes(file, deadline)
+            self.legacy.count_abandoned(file)
         await self._wait_for_return(inode, deadline)
         leases, ino = self._leases, inode.ino
         with leases.acquiring(ino) as may_send:
@@ -246,10 +251,19 @@ class Ownership:
             with self._session.turns.acquiring(ino), self._replies.request() as token:
                 op = meta.Acquire(ino=ino, more=more, number=leases.next_number(inode.shard))
                 _, result = await self._session.mutate(inode.shard, op, deadline=deadline)
+                own_since = dict(zip((a.ino for a in result.attrs), result.own_since, strict=False))
+
+                def take(attr: meta.Attr) -> None:
+                    granted = self.inodes.file(attr.ino)
+                    if granted is not None and granted.suspect:
+                        self.granted(granted, attr, token, own_since.get(attr.ino, 0))
+                    else:
+                        adopt(attr, token)
+
                 for attr in result.attrs[1:]:
-                    adopt(attr, token)
+                    take(attr)
                 await leases.wait_for_recall(ino, token)
-                adopt(result.attrs[0], token)
+                take(result.attrs[0])
 
     async def revalidate(self, file: File, deadline: float) -> None:
         """Wait until the file's dirty data is covered by a valid lease or is discarded."""
@@ -287,18 +301,23 @@ class Ownership:
                 )
             await trio.sleep(RETURN_PAUSE_S)
 
-    def granted(self, file: File, attr: meta.Attr, token: int) -> None:
-        """Adopt a granted WRITE lease, unless it is recalled or the file's data must wait."""
+    def granted(self, file: File, attr: meta.Attr, token: int, own_since: int = 0) -> None:
+        """Adopt a granted WRITE lease, unless it is recalled or the file's data must wait.
+
+        `own_since` is as in `OpResult`.
+        """
         is_repeated = file.inode.modes & Lease.WRITE  # then the file's state may be newer
         verdict = Verdict.STORE
         if file.suspect:
-            verdict = file.judge(attr, knows_locks=self.locks.knows_losses(file.fate))
+            own_since = own_since or self.legacy.own_since(file, attr)
+            verdict = file.judge(attr, own_since, knows_locks=self.locks.knows_losses(file.fate))
         if verdict is Verdict.WAIT:
             return
         cause = "its locks were" if file.verdict is Verdict.DISCARD else "the WRITE lease was"
         if self._cache.store_attr(attr, Lease.WRITE, token) is None or is_repeated:
             return
         self._maybe_leased[file] = None
+        self.legacy.forget(file)
         if verdict is Verdict.DISCARD:
             message = f"inode {file.ino}: dirty data was discarded because {cause} lost"
             self.fail(file, FsError(errno.EIO, message))
@@ -306,16 +325,13 @@ class Ownership:
         file.take_write(attr)
 
 
-async def _count_abandoned_changes(file: File, deadline: float) -> None:
-    """Learn the outcome of a file's abandoned changes, before its lease is requested again.
+async def _await_abandoned_changes(file: File, deadline: float) -> None:
+    """Wait for a file's abandoned changes, before its lease is requested again.
 
-    A stored one would look like another client's write, and the new lease would let a late one
-    overwrite such a write. Raises DeadlineExceeded.
+    The new lease would let a late one overwrite another client's write. Raises DeadlineExceeded.
     """
     for change in file.abandoned_changes:
         with trio.move_on_at(deadline):
             await change.done.wait()
         if not change.done.is_set():
             raise DeadlineExceeded(f"inode {file.ino}: timed out waiting for its metadata shard")
-        if change.result is not None and change.failure is None:
-            file.base_version = max(file.base_version, change.result.attrs[0].data_version)

@@ -40,7 +40,7 @@ from cfs.core.leases.fate import Verdict
 from cfs.core.meta.extents import end_of
 from cfs.fs.client.buffers.buffer import Buffer
 from cfs.fs.client.buffers.dirty import RUN_COST, Dirty
-from cfs.fs.client.buffers.file import File
+from cfs.fs.client.buffers.file import CommitState, File
 from cfs.fs.client.buffers.journal import AGE_S_MAX, Journal
 from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.buffers.space import Space
@@ -313,9 +313,8 @@ class Writeback:
             file.committed(extents, attr)
 
         stream = file.stream = Stream(file, commit, self._buffer.add, until)
-        file.flushing, sent_end = stream.taken, file.dirty.end
-        file.fate.send()
-        file.commit_queued = False
+        sent_end = file.dirty.end
+        file.begin_flush(stream.taken)
         try:
             await stream.run(self._uploads, avoid)
         except BaseException as error:
@@ -350,7 +349,8 @@ class Writeback:
             file.journal.close()
             return file.journal.whole and not file.dirty
         if file.flushing is not None:
-            return file.commit_queued and (file.commit_chained or not awaited) and not file.dirty
+            is_ahead = file.commit is CommitState.CHAINED if awaited else file.commit_queued
+            return is_ahead and not file.dirty
         if not file.dirty:
             return True
         lane = self._session.trusted_lane(file.inode.shard)
@@ -381,7 +381,8 @@ class Writeback:
 
         def replied(waiting: PendingOp) -> None:
             if waiting.failure is not None:  # from now on, removals must wait for the file again
-                file.commit_chained = False
+                if file.commit is CommitState.CHAINED:
+                    file.commit = CommitState.QUEUED
                 if file.was_closed:
                     self._ownership.closed.setdefault(file, trio.current_time())
             if on_reply is not None:
@@ -392,7 +393,7 @@ class Writeback:
         attr = file.inode.attr
         if chained and attr is not None and self._router.level() >= levels.SILENT_SESSIONS:
             waiting.reclaim = Reclaim(attr.version, partial(self._has_kept_locks, file))
-        file.commit_queued, file.commit_chained = True, chained
+        file.commit = CommitState.CHAINED if chained else CommitState.QUEUED
         return waiting
 
     async def _has_kept_locks(self, file: File) -> bool:
@@ -430,10 +431,8 @@ class Writeback:
         return file.size <= self._limits.inline
 
     def _take(self, file: File) -> Dirty:
-        taken = file.flushing = file.dirty
-        file.dirty = Dirty()
-        file.fate.send()
-        file.commit_queued = False
+        taken, file.dirty = file.dirty, Dirty()
+        file.begin_flush(taken)
         return taken
 
     def _put_back(self, file: File, error: BaseException) -> bool:
@@ -585,11 +584,10 @@ class Writeback:
             return None
         if not file.dirty or file.flush_lock.taken or not self._may_record(file):
             return None
-        taken = file.flushing = Dirty()
-        file.commit_queued = False
+        file.begin_flush(taken := Dirty())
 
         def commit() -> PendingOp:
-            file.commit_queued = True
+            file.commit = CommitState.QUEUED
             return shard.data.enqueue(_commit(file, self._inline(file, taken)))
 
         name = JournalId(
@@ -646,10 +644,7 @@ class Writeback:
     def _replayed(self, file: File, journal: Journal) -> None:
         """Update a file whose fsync journal the metadata shard replayed after a lease loss."""
         assert file.flushing is not None
-        if journal.durable_count:
-            file.base_version = journal.name.data_version + 1
-        elif journal.last is not None:
-            file.unanswered_times = journal.last.mtime_ns, journal.last.ctime_ns
+        self._ownership.legacy.journal_ended(file, journal)
         if journal.whole:
             file.base_size = max(file.base_size, file.flushing.end)
             file.changes += 1

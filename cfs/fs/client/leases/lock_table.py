@@ -558,8 +558,7 @@ class LockTable:
 
         def tell(fate: Fate) -> None:
             fate.locks_lost(ino)
-            if fate.is_under(ino, writers):
-                fate.unlocked()  # its program may have finished, and is then not stopped
+            fate.locks_ended(ino, writers)  # a program that has finished is not stopped
 
         self._tell_fates(tell)
         if any(record.ranges for record in owned.values()):
@@ -578,7 +577,8 @@ def _blanket_locks(ino: int, kind: int) -> list[Lock]:
 
 def names_no_program(refusal: CfsError) -> bool:
     """Return whether a lock was refused for a lease, a blanket lock or the turn of a waiter."""
-    return refusal.detail.get("owner", BLANKET) == BLANKET
+    owner: int = refusal.detail.get("owner", BLANKET)
+    return owner == BLANKET
 
 
 def _weakens(op: Lock, held: tuple[Range, ...]) -> bool:

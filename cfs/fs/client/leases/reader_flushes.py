@@ -12,7 +12,7 @@ from contextlib import ExitStack
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Lease
-from cfs.fs.client.buffers.file import File
+from cfs.fs.client.buffers.file import CommitState, File
 from cfs.fs.client.client import Client
 from cfs.net.tasks import try_start
 
@@ -44,7 +44,7 @@ def _is_finished(client: Client, file: File) -> bool:
         return file.idle
     # A refused commit needs the lease for its retry, unless a name behind it fails and ends that.
     is_named = last is not None and isinstance(last.op, meta.Rename | meta.Link)
-    return file.commit_queued and file.commit_chained and is_named and lane.newest is last
+    return file.commit is CommitState.CHAINED and is_named and lane.newest is last
 
 
 def _begin_release(client: Client, file: File) -> bool:

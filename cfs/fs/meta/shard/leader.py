@@ -321,7 +321,8 @@ class ShardLeader:
     async def _propose(self, *batch: commands.Command) -> tuple[int, list[Any]]:
         has_expiry = self._level() >= levels.TRUSTED_TIME
         expiry_ns = max(1, self._expiry_clock.time_ns()) if has_expiry else 0
-        entry = commands.Batch(self._clock.time_ns(), batch, expiry_ns)
+        records_writers = max(self._level(), self.group.level) >= levels.LAST_WRITERS
+        entry = commands.Batch(self._clock.time_ns(), batch, expiry_ns, records_writers)
         if self.group.level < levels.newest():
             await self._ensure_level(levels.needed(entry))
         if self.group.term != self.term:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cfs.core.api.meta import Caller, CopyRange, ExtentKind, Lock, MakeOrphan, Unlink
+from cfs.core.api.meta import Caller, CopyRange, ExtentKind, Lock, MakeOrphan, OpResult, Unlink
 from cfs.core.api.object_events import EventKind, ObjectEvent
 from cfs.core.errors import Corrupt, Malformed
 from cfs.core.meta import (
@@ -16,6 +16,7 @@ from cfs.core.meta import (
     pages,
     places,
     records,
+    sessions,
     tree_walks,
 )
 from cfs.core.meta.extents import hole
@@ -239,6 +240,18 @@ def test_golden_bytes_of_an_operation_with_a_caller() -> None:
     assert encoded.hex() == (
         "92059197a36f70730102019196a6756e6c696e6b01c4016e0000930708910993000090c2"
     )
+
+
+def test_golden_bytes_of_a_last_writer() -> None:
+    times = dict.fromkeys(("atime_ns", "mtime_ns", "ctime_ns", "btime_ns", "generation"), 1)
+    inode = records.Inode(mode=1, nlink=1, uid=0, gid=0, **times, writer=9, writer_since=3)
+    assert (
+        records.INODE.encode(inode, 0).hex()
+        == "0100000000dc001f010100000000000101010101010100c40000000000c400c4000000c0a0c200000903"
+    )
+    entry = commands.encode_batch(commands.Batch(5, (), 4, records_writers=True))
+    assert entry.hex() == "94059004c3"
+    assert sessions.ANSWER.encode(OpResult(own_since=(3, 0)), 0).hex() == "010000000094c09000920300"
 
 
 def test_golden_page_bytes() -> None:

@@ -7,7 +7,9 @@ import os
 import pytest
 import trio
 
+from cfs.core import levels
 from cfs.core.api.locking import OFFSET_MAX
+from cfs.core.meta import last_writer, read
 from cfs.fs.client.files import Files
 from tests.unit.fs.client.test_losses import NONE, READ, WRITE, fails
 from tests.unit.fs.client.test_programs import BYSTANDER, JOB, running
@@ -173,3 +175,27 @@ def test_pages_that_are_kept_offline_survive_a_reader_but_not_a_writer(
         assert await b.read_file("/data") == (b"from b" if rival == "writes" else NEW)
 
     run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("level", [levels.LAST_WRITERS - 1, levels.newest()])
+@pytest.mark.parametrize("change", ["write", "truncate", "copy", "chmod"])
+def test_the_shard_records_the_last_writer_of_a_file(change: str, level: int) -> None:
+    async def scenario(world: World) -> None:
+        a, b = await world.client("a"), await world.client("b")
+        source = await b.open((await a.write_file("/source", NEW, sync=True)).ino, os.O_RDONLY)
+        ino = (await a.write_file("/data", OLD, sync=True)).ino
+        fh, base = await b.open(ino, os.O_RDWR), (await b.getattr(ino)).data_version
+        for offset in (1, 2):
+            await {
+                "write": lambda at: b.write(fh, at, NEW),
+                "truncate": lambda at: b.setattr(ino, size=at),
+                "copy": lambda at: b.copy_file_range(source, 0, fh, at, len(NEW)),
+                "chmod": lambda at: b.setattr(ino, mode=at),
+            }[change](offset)
+            await b.sync()
+        inode = read.inode(world.shared.state, ino)
+        found = [last_writer.own_since(inode, files.client.session.id) for files in (a, b)]
+        expected = [1, 0] if change == "chmod" else [0, base]
+        assert found == (expected if level >= levels.LAST_WRITERS else [0, 0])
+
+    run(scenario, seeds=1, level=level)

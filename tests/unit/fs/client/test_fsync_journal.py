@@ -166,7 +166,7 @@ class Log:
         return size
 
 
-def with_log(test, **limits):
+def with_log(test, level=None, **limits):
     """Run a test on a file whose next small fsync opens a journal; in the end all is stored."""
 
     async def scenario(world):
@@ -180,7 +180,7 @@ def with_log(test, **limits):
         assert await log.b.read_file("/work/log") == log.written
         assert log.a.client.buffer.used == 0
 
-    run(scenario, seeds=1)
+    run(scenario, seeds=1, level=level or levels.newest())
 
 
 def test_small_fsyncs_are_journaled_and_committed_together_in_time():
@@ -274,7 +274,8 @@ async def stall_in_fsync(log):
 @pytest.mark.parametrize(
     ("earlier", "last"), [(0, "answered"), (0, "unanswered"), (0, "refused"), (1, "refused")]
 )
-def test_a_journal_that_was_replayed_in_a_stall_is_no_conflict_for_later_data(earlier, last):
+@pytest.mark.parametrize("level", [levels.LAST_WRITERS - 1, levels.newest()])
+def test_a_journal_that_was_replayed_in_a_stall_is_no_conflict_for_later_data(earlier, last, level):
     async def test(log):
         for _ in range(earlier):
             await log.sync()
@@ -284,7 +285,7 @@ def test_a_journal_that_was_replayed_in_a_stall_is_no_conflict_for_later_data(ea
         assert await log.b.read_file("/work/log") == b"data" * (2 + earlier - log.refuses)
         log.world.cut.clear()
 
-    with_log(test, flush_every_s=10.0)
+    with_log(test, level, flush_every_s=10.0)
 
 
 def test_replayed_data_is_not_lost_if_another_client_overwrites_it():

@@ -242,8 +242,9 @@ def test_a_commit_whose_flush_was_cancelled_is_no_other_clients_write(
 
 @pytest.mark.parametrize("truncates", [False, True], ids=["fallocate", "truncate"])
 @pytest.mark.parametrize(("write_at_s", "delay_s"), [(0.5, 1.8), (1.2, 1.8), (1.2, 3)])
+@pytest.mark.parametrize("level", [levels.LAST_WRITERS - 1, levels.newest()])
 def test_a_change_that_timed_out_is_no_other_clients_write(
-    write_at_s: float, delay_s: float, *, truncates: bool
+    write_at_s: float, delay_s: float, level: int, *, truncates: bool
 ) -> None:
     size = HOLE_BYTES_MAX + 1
 
@@ -275,7 +276,7 @@ def test_a_change_that_timed_out_is_no_other_clients_write(
             assert (await files.getattr(ino)).size == size
             assert await files.read(await files.open(ino, os.O_RDONLY), 0, 4) == b"new\0"
 
-    run(scenario, seeds=2)
+    run(scenario, seeds=2, level=level)
 
 
 @pytest.mark.parametrize(("how", "lost_replies"), [("waits", 0), ("tries", 1), ("tests", 0)])
