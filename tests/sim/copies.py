@@ -198,16 +198,30 @@ async def power_failure_is_no_loss(scene: Scene) -> None:
     assert not findings.read_findings(cluster.root().state)
 
 
+async def one_of_three_disks_reverted(scene: Scene) -> None:
+    """On one machine, the other disks make up for it, so nothing is called unreadable."""
+    cluster, machine = scene.cluster, scene.cluster.machines["storage1"]
+    image = Image(machine)
+    await scene.write("/new1", "/new2", "/new3")
+    await trio.sleep(2.0)
+    await revert_and_check(scene, machine, image)
+    assert reverts(cluster) == ["storage1"]
+
+
 async def revert_and_check(scene: Scene, machine: Machine, image: Image) -> None:
     """Put a disk back, and check that it has all its fragments once the health is `ok`."""
-    cluster, held = scene.cluster, set(truth.holdings(machine))
+    cluster, held = scene.cluster, fragments_on(machine)
     async with stopped(cluster, machine):
         image.restore_disk(machine)
     await until(lambda: machine.node._heartbeat.was_answered)
     while (status := await cluster.operator.status()).health != "ok":
-        assert status.survives == 0, status.problems
+        assert (status.survives, status.disks_survive or 0) == (0, 0), status.problems
         await trio.sleep(0.1)
-    assert set(truth.holdings(machine)) >= held
+    assert fragments_on(machine) >= held
+
+
+def fragments_on(machine: Machine) -> set[tuple[bytes, int]]:
+    return {(name, index) for name, rows in truth.holdings(machine).items() for index, _ in rows}
 
 
 async def metadata_reverted(scene: Scene) -> None:
@@ -366,6 +380,7 @@ SCENARIOS = {
         storage_reverted,
         disk_reverted_under_a_new_leader,
         disk_reverted_before_a_heartbeat,
+        one_of_three_disks_reverted,
         clean_stops_need_no_comparison,
         closed_disk_reverted_before_a_heartbeat,
         power_failure_is_no_loss,
@@ -376,6 +391,11 @@ SCENARIOS = {
         original_returns,
         removed_nodes_reach_only_storage,
         removed_nodes_learn_it_later,
+    )
+}
+SHAPES = {
+    one_of_three_disks_reverted: Shape(
+        metas=1, shards=1, groups=2, storages=1, disks=((1 << 30,) * 3,)
     )
 }
 
@@ -404,5 +424,6 @@ if __name__ == "__main__":
     parser.add_argument("--show", action="store_true")
     arguments = parser.parse_args()
     for name in arguments.names:
-        run_scenario(SCENARIOS[name], Shape(shards=1, groups=2), show=arguments.show)
+        shape = SHAPES.get(SCENARIOS[name], Shape(shards=1, groups=2))
+        run_scenario(SCENARIOS[name], shape, show=arguments.show)
         print("held:", name, flush=True)

@@ -19,6 +19,7 @@ FURTHER = (
     "restarts_are_no_reverts",
     "disk_reverted_under_a_new_leader",
     "metadata_majority_reverted",
+    "one_of_three_disks_reverted",
     "power_failure_is_no_loss",
     "original_returns",
     "removed_nodes_learn_it_later",

@@ -278,6 +278,8 @@ class MarkUnverified(Command, frozen=True, kw_only=True, tag="unverified"):
     node_ids: tuple[int, ...]
     is_precaution: Annotated[bool, Since(UNCLEAN_STOPS)] = False
     """Whether the nodes have only stopped uncleanly, so that they probably lack nothing."""
+    disks: Annotated[int, Since(UNCLEAN_STOPS)] = 0
+    """The number of each node's disks that have gone back in time; 0 if any may be affected."""
 
 
 class NoteRollback(Command, frozen=True, kw_only=True, tag="rollback"):

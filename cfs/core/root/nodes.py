@@ -222,12 +222,20 @@ def mark_unverified(kv: Writer, command: commands.MarkUnverified) -> int:
     for node_id in command.node_ids:
         record = get(kv, NodeRecord, number_key(records.NODE_PREFIX, node_id))
         if record is not None and record.node.role == Role.STORAGE:
-            count = record.suspected + 1
-            if command.is_precaution and not record.is_suspected:
-                record = msgspec.structs.replace(record, precaution=count)
-            records.put_node(kv, msgspec.structs.replace(record, suspected=count))
+            records.put_node(kv, _marked(record, command))
             marked += 1
     return marked
+
+
+def _marked(record: NodeRecord, command: commands.MarkUnverified) -> NodeRecord:
+    count, precaution, disks = record.suspected + 1, record.precaution, record.suspected_disks
+    if not record.is_suspected:
+        precaution, disks = count if command.is_precaution else precaution, command.disks
+    elif not command.is_precaution:
+        disks = disks + command.disks if disks and command.disks else 0
+    return msgspec.structs.replace(
+        record, suspected=count, precaution=precaution, suspected_disks=disks
+    )
 
 
 def mark_node_cleaned(kv: Writer, command: commands.MarkNodeCleaned) -> int:

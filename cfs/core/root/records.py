@@ -164,6 +164,8 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     Their own note of that is gone if they fail, and the other disk of the pair then looks complete.
     """
+    suspected_disks: Annotated[int, Since(levels.UNCLEAN_STOPS)] = 0
+    """While `is_suspected`, the number of disks that the evidence is about; 0 stands for all."""
 
     @property
     def is_suspected(self) -> bool:

@@ -218,9 +218,10 @@ class Incarnations:
         self, node: Node, known: Incarnation, report: IncarnationReport, *, is_repeated: bool
     ) -> None:
         """Mark a node as unverified unless its disks are known to be current."""
-        ids = (node.node_id,)
-        if is_repeated or gone_back(known, report):
-            await self._replica.propose(commands.MarkUnverified(node_ids=ids))
+        ids, reverted = (node.node_id,), gone_back(known, report)
+        if is_repeated or reverted:
+            disks = len(reverted) if self._checks_stops and not is_repeated else 0
+            await self._replica.propose(commands.MarkUnverified(node_ids=ids, disks=disks))
             LOG.warning("node_gone_back", node=node.name)
             await self._replica.note(event_texts.GONE_BACK(node.name))
         elif self._checks_stops and left_open(known, report):

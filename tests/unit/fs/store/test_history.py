@@ -48,7 +48,9 @@ def test_golden_bytes_of_a_closure_and_a_precaution():
     data = rig.directory.open(FILE_NAME).pread(0, 1000)
     assert data == b'{"format":1,"openings":[["",0],["01",1099511627776],["0100",1099511627776]]}'
     command = commands.MarkUnverified(node_ids=(3,), is_precaution=True)
-    assert commands.encode(command) == b"\x01\x93\xaaunverified\x91\x03\xc3"
+    assert commands.encode(command) == b"\x01\x94\xaaunverified\x91\x03\xc3\x00"
+    command = commands.MarkUnverified(node_ids=(3,), disks=2)
+    assert commands.encode(command) == b"\x01\x94\xaaunverified\x91\x03\xc2\x02"
 
 
 def test_only_a_closed_disk_is_known_to_be_current():
@@ -97,6 +99,21 @@ def test_a_precaution_does_not_weaken_a_suspicion():
     assert after(commands.MarkUnverified(node_ids=(ids[0],))) == after(crash) == (False, True)
     assert after(commands.SetDisks(node_id=ids[0], disks=(), verified=4)) == (False, False)
     assert after(crash) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("marks", "expected"),
+    [((1,), 1), ((None, 1, None), 1), ((1, 2), 3), ((1, 0), 0), ((0, 1), 0)],
+)
+def test_the_suspected_disks_add_up_unless_all_are_suspected(marks, expected):
+    root, (node_id, *_) = placed(3)
+    root.do(commands.SetLevel(level=levels.UNCLEAN_STOPS))
+    for disks in marks:
+        mark = {"is_precaution": True} if disks is None else {"disks": disks}
+        root.do(commands.MarkUnverified(node_ids=(node_id,), **mark))
+    key = records.number_key(records.NODE_PREFIX, node_id)
+    record = records.get(root.kv, records.NodeRecord, key)
+    assert (record.is_suspected, record.suspected_disks) == (True, expected)
 
 
 def test_crashes_and_unreported_starts_are_no_revert():

@@ -32,7 +32,7 @@ class Census:
         return {*absent, *survival.unheard(self._view.map, stores)}
 
     def unconfirmed(self) -> set[int]:
-        """Return the storage nodes that were not compared since an unclean stop."""
+        """Return the storage nodes that were not compared since they were marked."""
         return set(survival.unconfirmed(self._replica.nodes()))
 
     def is_member(self, node_id: int) -> bool:

@@ -111,10 +111,12 @@ def _affected_disks(record: NodeRecord, stats: StoreStat) -> int:
     lacking = disks_lacking(record, stats)
     sole = set(record.sole_disks)
     noted = sum(disk.lost_ms > record.mended_ms or disk.disk_id in sole for disk in stats.disks)
-    if record.is_suspected or (lacks_fragments(record, stats) and not noted):
+    reverted = record.suspected_disks if record.is_suspected else 0
+    is_loss_unplaced = not noted and (sole or stats.lost_ms not in (0, record.mended_ms))
+    if (record.is_suspected and not reverted) or is_loss_unplaced:
         return WHOLE_NODE
     is_partner_outdated = not sole.issubset(stats.usable_disks)
-    return max(lacking, noted, lacking + noted - 1) + is_partner_outdated
+    return max(lacking, noted, lacking + noted - 1) + is_partner_outdated + reverted
 
 
 def lost_positions(absent: Mapping[int, Absence]) -> dict[int, int]:
@@ -123,11 +125,11 @@ def lost_positions(absent: Mapping[int, Absence]) -> dict[int, int]:
 
 
 def unconfirmed(records: Iterable[NodeRecord]) -> dict[int, int]:
-    """Return, like `lost_positions`, the nodes that were not compared since an unclean stop.
+    """Return, like `lost_positions`, the nodes that were not compared since they were marked.
 
-    They cannot stand in for another node, but are no reason to report a loss.
+    Any of their disks may be outdated, but only evidence (`absences`) is a reason to report a loss.
     """
-    return {record.node.node_id: WHOLE_NODE for record in records if record.is_unconfirmed}
+    return {r.node.node_id: WHOLE_NODE for r in records if r.verified < r.suspected}
 
 
 class Margins:
