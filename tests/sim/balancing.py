@@ -42,7 +42,7 @@ def is_even(sizes: list[int]) -> bool:
 
 async def a_full_machine_gets_a_disk(scene: Scene) -> None:
     """The writer is faster than the moves, and waits for them."""
-    await scene.cluster.operate(commands.Set(name="move_rate", value=MIB // 2))
+    await scene.cluster.operate(commands.Set(name="move_rate", value=MIB // 5))
     await fill(scene, "old")
     await add_disks(scene, SMALL)
     await status_with(scene, lambda status: KIND in str(healing.jobs_in(status)), 10)
