@@ -235,6 +235,7 @@ STATES = (
             *("grace_s", "share_max", "repair_rate", "move_rate", "quiet_rate", "node_rate"),
             *("warn_share", "critical_share", "uneven_share", "site_period_s", "audit_days"),
             *("groups_per_node", "lock_grace_s", "meta_replicas", "silent_session_s"),
+            "copies_min",
         ),
     ),
     State("local snapshots and their schedules", "kkk kkk r kk", keys="lLM"),

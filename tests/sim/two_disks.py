@@ -7,7 +7,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-from cfs.core.root import findings
+import trio
+
+from cfs.core.root import commands, findings
 from tests.sim import healing, truth
 from tests.sim.copies import record_of, run_scenario, stopped
 from tests.sim.healing import LARGE, MIB, can_lose, status_with, write_mixed
@@ -68,6 +70,17 @@ async def the_disk_is_replaced(scene: Scene) -> None:
     await is_mirrored(scene)
 
 
+async def writes_wait_if_the_setting_says_so(scene: Scene) -> None:
+    await scene.cluster.operate(commands.Set(name="copies_min", value=2))
+    await write_mixed(scene, "before")
+    async with trio.open_nursery() as nursery, unplugged(scene, 0):
+        await healing.reported(scene, "writes are blocked")
+        nursery.start_soon(scene.write, "/waits")
+        await trio.sleep(20)
+        assert "/waits" not in scene.files
+    await is_mirrored(scene)
+
+
 async def only_a_full_disk_refuses_writes(scene: Scene) -> None:
     disks_of(scene)[0].vanish()
     await fill(scene, "alone")
@@ -97,6 +110,7 @@ SCENARIOS = {
         writes_go_on_and_the_disk_returns,
         a_disk_hangs_twice,
         the_disk_is_replaced,
+        writes_wait_if_the_setting_says_so,
         only_a_full_disk_refuses_writes,
         the_disk_with_the_single_copies_fails,
     )

@@ -12,6 +12,7 @@ from cfs.core.root.records import (
     NodeRecord,
     PlacementRecord,
 )
+from cfs.core.root.settings import read_settings
 
 
 def read_map(kv: Reader) -> ClusterMap | None:
@@ -54,4 +55,5 @@ def read_map(kv: Reader) -> ClusterMap | None:
         classes=cluster.classes,
         last_class=cluster.last_class,
         volume_epoch=counters.volume_epoch,
+        copies_min=read_settings(kv).copies_min,
     )

@@ -201,6 +201,17 @@ class SettingsRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
         ),
         Since(levels.SILENT_SESSIONS),
     ] = SILENT_SESSION_S
+    copies_min: Annotated[
+        int,
+        Setting(
+            Unit.COUNT,
+            1,
+            2,
+            "copies that new data needs on a machine with 1+1; 2 makes writes wait for a lost disk",
+            "See [two disks](nodes-reference.md#two-disks).",
+        ),
+        Since(levels.SINGLE_COPIES),
+    ] = 1
 
 
 records.add_kind(SettingsRecord)
@@ -254,4 +265,6 @@ def set_setting(kv: Writer, command: Set) -> int:
         fixed += (name,)
     changed = msgspec.structs.replace(settings, fixed_rates=fixed, **{name: value})
     kv.put(records.SETTINGS_KEY, records.encode(changed))
+    if changed.copies_min != settings.copies_min:  # it is in the cluster map
+        records.bump(kv)
     return 0

@@ -8,7 +8,8 @@ from msgspec.structs import replace
 from cfs.core import levels
 from cfs.core.api.cluster import Profile
 from cfs.core.errors import CfsError, NoSpace, Unavailable
-from cfs.core.root import commands, records
+from cfs.core.root import commands, records, settings
+from cfs.core.root.map import read_map
 from tests.unit.core.root.test_moves import placed
 
 from .rig import Rig, segment_of
@@ -94,9 +95,13 @@ def test_golden_bytes_of_the_commands_and_records():
     root, ids = placed(3)
     root.do(commands.SetLevel(level=levels.SINGLE_COPIES))
     key = records.number_key(records.NODE_PREFIX, ids[0])
-    before = root.kv.get(key)
+    before, epoch = root.kv.get(key), read_map(root.kv).epoch
     root.do(replace(note, node_id=ids[0]))
     root.do(commands.SetDisks(node_id=ids[0], disks=()))
     assert root.kv.get(key).endswith(b"\x00\x00\x00\x00\x91\xc4\x01d")
     root.do(replace(repaired, node_id=ids[0]))
     assert root.kv.get(key) == before
+
+    root.do(settings.Set(name="copies_min", value=2))
+    assert root.kv.get(records.SETTINGS_KEY).endswith(b"\x02")
+    assert (read_map(root.kv).copies_min, read_map(root.kv).epoch) == (2, epoch + 1)

@@ -341,7 +341,7 @@ def supply_for(
         stores,
         fill_share=settings.critical_share,
         level=get_counters(state).level,
-        copies_min=1,
+        copies_min=settings.copies_min,
     )
 
 
