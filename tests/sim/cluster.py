@@ -42,6 +42,8 @@ from tests.sim.watch import FaultySender, Watch
 PORT = 7000
 CLUSTER_ID = bytes(range(16))
 PROFILE = Profile(2, 1)
+START_S = 3.0
+"""A lease term. Until it has passed, the first leaders hold back work that scripts provoke."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -187,6 +189,7 @@ class Cluster:
             await self.admit("storage", f"{self.name}storage{number}", sizes)
         await self.wait_healthy(120)
         nursery.start_soon(self.watch.run)
+        await trio.sleep(START_S)
 
     @property
     def title(self) -> str:

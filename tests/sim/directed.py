@@ -389,8 +389,7 @@ async def a_storage_node_dies_before_a_write(scene: Scene) -> None:
     machine.kill()
     await mount.write_file("/file", DATA, sync=True)
     await until(lambda: machine.node)
-    await trio.sleep(SETTLE_S)
-    scene.check_fragments()
+    scene.check_fragments()  # before the repair that follows the node's unclean stop
 
 
 async def _commit_during_collection(scene: Scene, phase: str) -> None:
