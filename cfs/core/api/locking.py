@@ -26,6 +26,8 @@ import msgspec
 from cfs.core.levels import Since
 
 OFFSET_MAX = (1 << 63) - 1
+JOB_OWNER = 0xCF_0000_0003
+"""The owner of the locks that the cluster's own jobs take, which have no grace period."""
 BLANKET = 0xCF_0000_0002
 """The owner of blanket locks. The kernel's ids are 64-bit hashes and do not collide with it."""
 SILENT_SESSION_S = 7 * 86_400.0

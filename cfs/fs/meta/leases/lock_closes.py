@@ -41,7 +41,7 @@ async def await_closes(request: meta.GetLock, locks: LockQueue, table: LeaseTabl
                 break
             elif entry is not None and is_trusted and await _has_closed(request, entry, holder):
                 asked.add(holder.session)
-            elif not locks.is_of_job(request.ino, holder.session):
+            elif not locks.is_of_job(holder):
                 break
             elif not await locks.revoke_dead_conflicts(request.session, request):
                 await trio.sleep(POLL_S)

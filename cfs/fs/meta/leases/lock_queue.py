@@ -31,7 +31,7 @@ from typing import Any
 import msgspec
 import trio
 
-from cfs.core.api.locking import BLANKET, LockEdge
+from cfs.core.api.locking import BLANKET, JOB_OWNER, LockEdge
 from cfs.core.api.meta import (
     GetLock,
     Lease,
@@ -42,7 +42,6 @@ from cfs.core.api.meta import (
     LockWaitReply,
 )
 from cfs.core.errors import FsError, NotLeader
-from cfs.core.ids import ROOT_INO
 from cfs.core.lock_hosts import is_host
 from cfs.core.meta import read
 from cfs.fs.meta.leases.leases import LeaseTable
@@ -233,13 +232,10 @@ class LockQueue:
         )
         return next(itertools.chain(read.locks_of_others(state, ino, session), requested), None)
 
-    def is_of_job(self, ino: int, session: int) -> bool:
-        """Return whether a session's locks on a file are those of one of the cluster's jobs.
-
-        The locks on the root directory are the claims of all clients, and so of gateways too.
-        """
-        record = read.session(self._group.state, session)
-        return ino != ROOT_INO and record is not None and record.no_grace
+    def is_of_job(self, holder: LockHolder) -> bool:
+        """Return whether a lock belongs to one of the cluster's jobs."""
+        record = read.session(self._group.state, holder.session)
+        return holder.owner == JOB_OWNER and record is not None and record.no_grace
 
     def is_ending(self, ino: int, holder: LockHolder) -> bool:
         """Return whether a lock is a blanket lock whose client has stopped granting locks."""
@@ -442,17 +438,19 @@ class LockQueue:
     async def _revoke_dead(self, ino: int, holders: Iterable[LockHolder]) -> bool:
         """Revoke the locks of a file's dead holders; return whether there were any."""
         expired = False
-        for session in sorted({h.session for h in holders if not is_host(h.session)}):
-            if self._is_dead(ino, session):
+        by_session = {h.session: h for h in holders if not is_host(h.session)}
+        for session in sorted(by_session):
+            if self._is_dead(by_session[session]):
                 await self._revocations.revoke_locks(self._group.state, session, ino)
                 expired = True
         return expired
 
-    def _is_dead(self, ino: int, session: int) -> bool:
+    def _is_dead(self, holder: LockHolder) -> bool:
+        session = holder.session
         term_over_at, entry = self._recalls.term_over_at, self._table.sessions.get(session)
         is_silent = trio.current_time() >= (entry.trusted_until() if entry else term_over_at)
         return self._revocations.is_dead(session, term_over_at) or (
-            is_silent and self.is_of_job(ino, session)
+            is_silent and self.is_of_job(holder)
         )
 
 

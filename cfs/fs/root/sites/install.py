@@ -25,7 +25,7 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from cfs.core.api.locking import OFFSET_MAX, LockKind
+from cfs.core.api.locking import JOB_OWNER, OFFSET_MAX, LockKind
 from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError, suppress_errno
 from cfs.core.meta.entries import DOTS
@@ -56,7 +56,6 @@ LOCKS_MAX = 256
 
 Each costs several round trips. Further files are only tested for the locks of programs.
 """
-LOCK_OWNER = 1
 REFUSALS = frozenset(
     {
         errno.EPERM,
@@ -285,15 +284,15 @@ class Installer:
 
     def _require_locks(self, locked: list[tuple[int, bytes]]) -> None:
         for ino, path in locked:
-            record = self._files.client.locks.of(ino).get((False, LOCK_OWNER))
+            record = self._files.client.locks.of(ino).get((False, JOB_OWNER))
             if record is None or not record.ranges:  # all locks on a file are lost together
                 raise _Obstacle(_in_use(path))
 
     async def _lock(self, ino: int, kind: LockKind, *, flock: bool) -> None:
-        await self._files.setlk(ino, LOCK_OWNER, 0, OFFSET_MAX, kind, 0, wait=False, flock=flock)
+        await self._files.setlk(ino, JOB_OWNER, 0, OFFSET_MAX, kind, 0, wait=False, flock=flock)
 
     async def _is_locked(self, ino: int, *, flock: bool) -> bool:
-        found = await self._files.getlk(ino, LOCK_OWNER, 0, OFFSET_MAX, LockKind.WRITE, flock=flock)
+        found = await self._files.getlk(ino, JOB_OWNER, 0, OFFSET_MAX, LockKind.WRITE, flock=flock)
         return found is not None
 
     async def _lockable(self, steps: list[Step]) -> dict[int, bytes]:

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from cfs.core.api import meta
-from cfs.core.api.locking import LOCK_GRACE_S, OFFSET_MAX
+from cfs.core.api.locking import JOB_OWNER, LOCK_GRACE_S, OFFSET_MAX
 from cfs.core.errors import FsError
 from cfs.core.lock_hosts import host_id
 from cfs.fs.client.files import Files
@@ -38,13 +38,16 @@ async def clients(world: World, **limits: bool) -> tuple[Files, Files, int]:
 
 @FLOCK
 @pytest.mark.parametrize("elects", [False, True])
-@pytest.mark.parametrize("is_job", [False, True])
-def test_only_a_program_keeps_its_lock_while_it_is_silent(
-    *, is_job: bool, elects: bool, flock: bool
+@pytest.mark.parametrize("holder", ["program", "gateway", "job"])
+def test_only_a_job_loses_its_lock_within_the_grace_period(
+    holder: str, *, elects: bool, flock: bool
 ) -> None:
+    is_job = holder == "job"
+
     async def scenario(world: World) -> None:
-        a, b, ino = await clients(world, serves_programs=not is_job)
-        await lock(a, ino, flock=flock)
+        a, b, ino = await clients(world, serves_programs=holder == "program")
+        owner = JOB_OWNER if is_job else 1
+        await a.setlk(ino, owner, 0, OFFSET_MAX, WRITE, 1, wait=False, flock=flock)
         await trio.sleep(2 * LOCK_GRACE_S)
         await refused(b, ino, flock=flock)
         world.cut.add("a")

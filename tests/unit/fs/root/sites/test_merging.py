@@ -14,7 +14,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from cfs.core.api.locking import OFFSET_MAX, LockKind
+from cfs.core.api.locking import JOB_OWNER, OFFSET_MAX, LockKind
 from cfs.core.api.protection import Protection
 from cfs.core.errors import FsError, Refused, Unavailable
 from cfs.core.meta import acl
@@ -513,7 +513,7 @@ def test_the_locks_of_an_interrupted_failback_set_nothing_aside() -> None:
         await edit(sites.a, dict.fromkeys(common, "a"))
         earlier = await sites.right.client("earlier", serves_programs=False)
         ino = (await earlier.walk("/d/x")).ino
-        await earlier.setlk(ino, install.LOCK_OWNER, 0, OFFSET_MAX, LockKind.WRITE, 0, wait=False)
+        await earlier.setlk(ino, JOB_OWNER, 0, OFFSET_MAX, LockKind.WRITE, 0, wait=False)
         sites.right.cut.add("earlier")
         assert not await sites.merge()
         assert await contents(sites.b) == dict.fromkeys(common, "a")
