@@ -208,6 +208,27 @@ async def one_of_three_disks_reverted(scene: Scene) -> None:
     assert reverts(cluster) == ["storage1"]
 
 
+async def comparison_yields_to_an_outage(scene: Scene) -> None:
+    """A precaution that needs a node which has gone down ends, and is repeated later."""
+    cluster = scene.cluster
+    crashed, other, _ = cluster.storages()
+
+    def repairs() -> list[Any]:
+        return [job for job in jobs.read_jobs(cluster.root().state) if job.kind == "repair"]
+
+    await scene.write("/file")
+    async with stopped(cluster, crashed):
+        pass
+    with trio.fail_after(20):
+        while not repairs():  # noqa: ASYNC110 - polls the cluster
+            await trio.sleep(0.001)
+    async with stopped(cluster, other):
+        await trio.sleep(60.0)
+        assert [job.result.get("postponed_for") for job in repairs()] == [other.name]
+        assert record_of(cluster, crashed.name).is_unconfirmed
+    await cluster.wait_healthy(30)
+
+
 async def revert_and_check(scene: Scene, machine: Machine, image: Image) -> None:
     """Put a disk back, and check that it has all its fragments once the health is `ok`."""
     cluster, held = scene.cluster, fragments_on(machine)
@@ -384,6 +405,7 @@ SCENARIOS = {
         clean_stops_need_no_comparison,
         closed_disk_reverted_before_a_heartbeat,
         power_failure_is_no_loss,
+        comparison_yields_to_an_outage,
         metadata_reverted,
         metadata_majority_reverted,
         all_metadata_reverted,

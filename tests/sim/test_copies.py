@@ -21,6 +21,7 @@ FURTHER = (
     "metadata_majority_reverted",
     "one_of_three_disks_reverted",
     "power_failure_is_no_loss",
+    "comparison_yields_to_an_outage",
     "original_returns",
     "removed_nodes_learn_it_later",
 )

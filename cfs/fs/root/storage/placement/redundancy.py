@@ -32,7 +32,7 @@ from cfs.core.root.processes import require_node
 from cfs.core.root.rates import Rate, default_rate
 from cfs.core.root.records import NodeRecord, PlacementRecord
 from cfs.core.root.settings import read_settings
-from cfs.fs.root.cluster.health.detector import Detector
+from cfs.fs.root.cluster.health.detector import Detector, disks_lacking, lacks_fragments
 from cfs.fs.root.cluster.health.shortfalls import read_shortfalls
 from cfs.fs.root.cluster.health.supply import Supply
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
@@ -416,10 +416,27 @@ class Redundancy:
                 raise Unavailable(f"the disks of {node.name} have changed: starting again")
             if not failed:
                 context.advance(0, cursor=b"%d %s" % (batch[-1] + 1, digest))
+        if failed and (awaited := self._awaited_by_precaution(node)):
+            return {"node": node.name, "bytes": context.done, "postponed_for": awaited}
         require_complete(failed)
         await self._replica.propose(covered)
         context.total = context.done
         return {"node": node.name, "bytes": context.done}
+
+    def _awaited_by_precaution(self, node: Node) -> str:
+        """Name the members that are down, if a node is compared only for its unclean stop.
+
+        The scheduler starts that comparison again when they are back or out.
+        """
+        record, stats = self._record({"node": node.node_id}), self._require_stats(node)
+        if (
+            not record.is_unconfirmed
+            or disks_lacking(record, stats)
+            or lacks_fragments(record, stats)
+        ):
+            return ""
+        members = {member for each in self._mover.lists() for member in each.members}
+        return ", ".join(down.name for down in self._down() if down.node_id in members)
 
     def _excess_of(self, node: Node) -> int:
         return sum(supply.excess(node.node_id) for supply in self._plans.supplies())
