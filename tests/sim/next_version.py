@@ -132,12 +132,9 @@ def _commands(commands, version):
         text: bytes
 
     command_types = tuple[commands.Command | Note, ...]
-    expiry = commands.levels.Since(commands.levels.TRUSTED_TIME)
 
-    class Batch(msgspec.Struct, frozen=True, array_like=True):
-        time_ns: int
+    class Batch(commands.Batch, frozen=True, array_like=True):
         commands: command_types
-        expiry_ns: Annotated[int, expiry] = 0
 
     commands.Note, commands.Batch = Note, Batch
     commands._decode_batch = msgspec.msgpack.Decoder(Batch).decode
