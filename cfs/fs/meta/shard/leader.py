@@ -137,7 +137,7 @@ class ShardLeader:
         expiry_clock: WallClock,
         resolve: Resolve,
         belongs: Belongs = lambda _session, _peer: True,
-        level: Callable[[], int] = lambda: levels.OLDEST,
+        level: Callable[[], int],
         lock_grace_s: Callable[[], float] = lambda: LOCK_GRACE_S,
         silent_session_s: Callable[[], float] = lambda: SILENT_SESSION_S,
     ) -> None:
