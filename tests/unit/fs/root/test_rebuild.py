@@ -76,7 +76,7 @@ class Rig:
         }
         self.mover, plans = parts["mover"], Plans(**parts)
         self.jobs = Redundancy(
-            **parts, fragments=self.fragments, plans=plans, store_of=None, balance_disks=None
+            **parts, fragments=self.fragments, plans=plans, store_of=None, balance_disks=AsyncMock()
         )
         self.commands = NodeCommands(self.replica, self.jobs, plans, None, census, None, dict).table
         self.commands = {**self.commands, **SettingCommands(self.replica).table}

@@ -41,7 +41,8 @@ class Growing(Rig):
         with trio.fail_after(86_400):
             while self.runner.find(number).state == JobState.RUNNING:  # noqa: ASYNC110 - a poll
                 await trio.sleep(1)
-        assert self.runner.find(number).state == JobState.DONE
+        job = self.runner.find(number)
+        assert job.state == JobState.DONE, job
 
 
 @pytest.mark.parametrize(
