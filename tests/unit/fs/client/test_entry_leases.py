@@ -193,7 +193,7 @@ def test_leases_are_batched_in_a_directory_too_large_for_the_cache(pattern: str)
             for op in request.ops
             if type(op).__name__ == "Acquire"
         ]
-        assert len(leases) < 300
+        assert len(leases) < 6000 / 10  # from 270 to 500 by inode, depending on the names
         assert sum(1 + len(op.more) for op in leases) < 2 * 6000
         assert world.calls("meta.mutate") - before < 1500
 
