@@ -82,6 +82,23 @@ async def a_drain_makes_room_on_the_disks_that_it_needs(scene: Scene) -> None:
     assert disks_survived(scene) == 1
 
 
+async def crashes_during_moves_leave_nothing_to_repair(scene: Scene) -> None:
+    await scene.cluster.operate(commands.Set(name="move_rate", value=MIB // 4))
+    await fill(scene, "old", 25)
+    await add_disks(scene, SMALL)
+    for kind in (KIND, "drain-disk"):
+        if kind != KIND:
+            await scene.command("disk_drain", node=NAME, disk=NAME)
+        for pause_s in (4.1, 5.3):
+            await trio.sleep(pause_s)
+            assert kind in str(healing.jobs_in(await scene.cluster.operator.status()))
+            await add_disks(scene)
+        await at_rest(scene)
+    jobs = (await scene.command("job_list"))["jobs"]
+    assert {job["done"] for job in jobs if job["kind"] == "repair"} == {0}
+    assert (len(stored(scene)), disks_survived(scene)) == (3, 1)
+
+
 async def a_class_keeps_its_disks_and_the_job_rests(scene: Scene) -> None:
     slow_disks = [f"{NAME}/3", f"{NAME}/4"]
     await scene.command("disks_label", node=NAME, disks=slow_disks, disk_class="hdd")
@@ -103,6 +120,7 @@ SHAPES = {
     a_full_machine_gets_a_disk: shape((SMALL,) * 3),
     only_a_rebalance_moves_data_if_the_setting_says_so: shape((SMALL,) * 3),
     a_drain_makes_room_on_the_disks_that_it_needs: shape((SMALL,) * 2, profile="1+1"),
+    crashes_during_moves_leave_nothing_to_repair: shape((SMALL,) * 3),
     a_class_keeps_its_disks_and_the_job_rests: shape((SMALL,) * 4, profile="1+1"),
 }
 SCENARIOS = {scenario.__name__: scenario for scenario in SHAPES}

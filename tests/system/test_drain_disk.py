@@ -83,7 +83,7 @@ def test_a_disk_is_drained_and_exchanged_while_nodes_die(tmp_path):
                 step("replace-disk")
             until(lambda: old in disks(cluster), seconds=WAIT_S, what="the new disk is in use")
             wait_for_health(cluster)
-            assert not redundancy.jobs(cluster, "repair"), "nothing was lost"
+            assert len(redundancy.jobs(cluster, "repair")) == 2, "only the crashes cause repairs"
             kill(cluster, "storage2")  # the comparison needs every fragment of storage1
         assert len(audited(cluster, "disk_drain")) == 3
 
