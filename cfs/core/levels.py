@@ -61,6 +61,8 @@ MIRROR_RUNS = 12
 """From this level, a mirrored metadata node stores its runs, and so recognizes a lost history."""
 LAST_WRITERS = 12
 """From this level, a file records the session that has last changed its data."""
+PROVIDER_SIGN_OUT = 12
+"""From this level, signing out of the console also ends the session at the OIDC provider."""
 NATIVE_JOURNALS = 11
 """From this level, the native engine of a metadata node stores journal records."""
 DIRECTORY_JOURNALS = 11

@@ -28,7 +28,8 @@ from tests.system.runbook import compare, examples_in
 from tests.system.test_s3 import serving
 from tests.unit.fs.gateway.s3.served import http_request
 from tests.unit.fs.gateway.s3.temporary import outcome
-from tests.unit.fs.oidc.provider import SigningKey, forgeries
+from tests.unit.fs.oidc import provider as fake
+from tests.unit.fs.oidc.provider import SigningKey, fake_provider, forgeries
 
 pytestmark = pytest.mark.acceptance
 
@@ -218,6 +219,51 @@ def test_people_get_the_role_or_the_files_of_their_rule(cluster, api, browser, c
     ann.get("/session", expect=401)
     bob.get("/session/key", expect=401)
     assert Api(api.url).send("GET", link)[0] == 403
+
+
+@pytest.mark.parametrize("gives", [("--role", "administrator"), ("--user", "2002")])
+def test_signing_out_ends_both_sessions_and_the_next_sign_in_asks_again(
+    cluster, api, browser, tmp_path, gives
+):
+    visits = []
+
+    def at_provider(route):
+        parts = urlsplit(route.request.url)
+        visits.append(query := dict(parse_qsl(parts.query)))
+        if parts.path == "/end_session_endpoint":
+            back = query["post_logout_redirect_uri"]
+        else:
+            answer = {"code": provider.sign_in(route.request.url), "state": query["state"]}
+            back = f"{query['redirect_uri']}?{urlencode(answer)}"
+        route.fulfill(status=302, headers={"location": back})
+
+    def sign_in():
+        page.get_by_role("button", name="Sign in with other").click()
+        return session_of(page, api)
+
+    (tmp_path / "secret").write_text(fake.SECRET)
+    with fake_provider() as provider, contextlib.ExitStack() as stack:
+        client = "--client-id", fake.CLIENT, "--client-secret-file", tmp_path / "secret"
+        admin(cluster, "oidc", "provider", "set", "other", "--issuer", provider.url, *client)
+        stack.callback(admin, cluster, "oidc", "provider", "remove", "other")
+        rule = "everybody", "--provider", "other", "--claim", "sub=7", *gives
+        admin(cluster, "oidc", "rule", "add", *rule)
+        route = "/session" if "--role" in gives else "/session/key"
+        until(lambda: "other" in str(api.get("/session/providers")), seconds=60, what="the offer")
+        page = stack.enter_context(tab(browser, api.url))
+        page.route(f"{provider.url}/**", at_provider)
+        session = sign_in()
+        session.get(route)
+        with page.expect_event("load"):
+            page.get_by_role("button", name="Sign out").click()
+        session.get(route, expect=401)
+        sign_in()
+        page.evaluate("sessionStorage.clear()")  # as if the tab had been closed
+        page.reload()
+        sign_in()
+    assert [visit.get("prompt") for visit in visits] == [None, None, "login", None]
+    hint = jwt.decode(visits[1]["id_token_hint"], options={"verify_signature": False})
+    assert hint["nonce"] == visits[0]["nonce"]
 
 
 def federate(gateway, token):

@@ -4,7 +4,7 @@ errors     the reasons for which a token is refused
 transport  sends HTTP requests to a provider, on threads
 tokens     verifies a token's signature and claims, with PyJWT
 issuers    caches each provider's endpoints and signing keys
-code_flow  the authorization code flow with PKCE
+code_flow  the authorization code flow with PKCE, and the sign-out at a provider
 claims     reads claims, and finds the rules that they match
 accounts   maps claims to a user and groups
 """

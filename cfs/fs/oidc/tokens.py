@@ -22,6 +22,8 @@ KEYS_MAX = 64
 """A token without a key id is tried against all of them."""
 EARLY_S = 60
 """How far the provider's clock may be ahead."""
+GOOGLE = "https://accounts.google.com"
+"""Google documents that its tokens name this issuer with or without the scheme."""
 _ALGORITHMS = (
     "EdDSA",
     *(f"{kind}{bits}" for kind in ("RS", "PS", "ES") for bits in (256, 384, 512)),
@@ -74,9 +76,12 @@ def _unverified(token: str) -> dict[str, Any]:
     if len(token) > TOKEN_BYTES_MAX:
         raise InvalidIdentity(f"the token has more than {TOKEN_BYTES_MAX} characters")
     try:
-        return jwt.decode_complete(token, options={"verify_signature": False})
+        parts = jwt.decode_complete(token, options={"verify_signature": False})
     except (jwt.PyJWTError, TypeError, ValueError, RecursionError):
         raise InvalidIdentity("the token is not a signed JSON Web Token") from None
+    if parts["payload"].get("iss") == GOOGLE.removeprefix("https://"):
+        parts["payload"]["iss"] = GOOGLE
+    return parts
 
 
 def _check_signature(token: str, header: dict[str, Any], keys: Sequence[Jwk]) -> None:

@@ -22,6 +22,8 @@ from cfs.fs.oidc.errors import ProviderFailure
 TIMEOUT_S = 5.0
 REPLY_BYTES_MAX = 256 << 10
 REQUESTS_AT_ONCE = 4
+_ACCEPT = "application/json, application/jwk-set+json"
+"""Kubernetes serves its keys only as the second type (RFC 7517, 8.5)."""
 _URL = re.compile(r"https?://[!-~]{1,2000}")
 _ERROR_CODE = re.compile(r"\w{1,64}", re.ASCII)
 
@@ -90,7 +92,7 @@ class Transport:
         if url.startswith("https:"):
             self._context = self._context or ssl.create_default_context(cadata=self._ca or None)
             opener.add_handler(request.HTTPSHandler(context=self._context))
-        headers = {"Accept": "application/json", "User-Agent": "cfs"}
+        headers = {"Accept": _ACCEPT, "User-Agent": "cfs"}
         headers |= {"Authorization": authorization} if authorization else {}
         try:
             sent = request.Request(url, body, headers)  # noqa: S310 - see `is_safe`

@@ -131,6 +131,8 @@ class OidcPerson(msgspec.Struct, frozen=True, kw_only=True):
     """The one of them with the highest console role, if any."""
     stamp: bytes
     """Identifies the present version of that rule."""
+    sign_out_url: str = ""
+    """After a sign-in, the address at which a browser ends its session at the provider, if any."""
 
 
 class OidcReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -19,6 +19,7 @@ from cfs.fs.console.api.key_sessions import KeySession, user_of
 from cfs.fs.console.routing import Input, Routes, Visit, shell
 from cfs.fs.gateway.s3.auth.sessions import secret_of
 from cfs.fs.gateway.s3.auth.web_identity import admit
+from cfs.fs.oidc import code_flow
 from cfs.net.http.message import BadRequest
 
 routes = Routes()
@@ -33,14 +34,20 @@ class Providers(msgspec.Struct, frozen=True, kw_only=True):
     providers: list[str]
 
 
-class FlowStart(Input, frozen=True, kw_only=True):
+class _Flow(Input, frozen=True, kw_only=True):
     """A provider, and the address of the console's page, which must be registered there."""
 
     provider: _Text
     redirect_uri: _Text
 
 
-class FlowEnd(FlowStart, frozen=True, kw_only=True):
+class FlowStart(_Flow, frozen=True, kw_only=True):
+    """A provider and the console's page. With `ask_again`, the provider asks for the password."""
+
+    ask_again: bool = False
+
+
+class FlowEnd(_Flow, frozen=True, kw_only=True):
     """The verifier from the start of a flow, and the parameters of the provider's redirect."""
 
     verifier: _Text
@@ -50,10 +57,14 @@ class FlowEnd(FlowStart, frozen=True, kw_only=True):
 
 
 class SignedIn(msgspec.Struct, frozen=True, kw_only=True):
-    """A session with a role, or else one that reaches only a user's files."""
+    """A session with a role, or else one that reaches only a user's files.
+
+    A visit to `sign_out_url`, if there is one, ends the browser's session at the provider.
+    """
 
     with_role: Session | None = None
     with_files: KeySession | None = None
+    sign_out_url: str = ""
 
 
 @routes.query("/session/providers", "anybody")
@@ -69,7 +80,11 @@ async def start_single_sign_on(visit: Visit, request: FlowStart) -> admin.OidcFl
     host = visit.http.headers.get("host", "").lower()
     if not request.redirect_uri.lower().startswith((f"http://{host}/", f"https://{host}/")):
         raise BadRequest(400, "redirect_uri is not at this console; send the page's own address")
-    return await visit.cluster.command(admin.OidcStart(**admin.plain(request)), visit.actor, WAIT_S)
+    start = admin.OidcStart(provider=request.provider, redirect_uri=request.redirect_uri)
+    flow = await visit.cluster.command(start, visit.actor, WAIT_S)
+    if request.ask_again:
+        return msgspec.structs.replace(flow, url=code_flow.with_login(flow.url))
+    return flow
 
 
 @routes.action("/session/provider", "anybody", lambda _: shell("console"))
@@ -80,7 +95,8 @@ async def finish_single_sign_on(visit: Visit, request: FlowEnd) -> SignedIn:
         person = await cluster.command(admin.OidcRedeem(**admin.plain(request)), actor, WAIT_S)
         actor = msgspec.structs.replace(actor, user=person.name)
         if not person.console_rule:
-            return SignedIn(with_files=await _with_files(visit, actor, request.provider, person))
+            files = await _with_files(visit, actor, request.provider, person)
+            return SignedIn(with_files=files, sign_out_url=person.sign_out_url)
     except (NotFound, Refused) as error:
         cluster.audit.report_limited(
             audit.Action(name=SIGN_IN, outcome=audit.DENIED, actor=actor, detail=str(error))
@@ -91,7 +107,8 @@ async def finish_single_sign_on(visit: Visit, request: FlowEnd) -> SignedIn:
     )
     new = await cluster.command(command, actor)
     secret = visit.tokens.wrap(new.secret)
-    return SignedIn(with_role=Session(token=new.token, secret=secret, from_link=True))
+    session = Session(token=new.token, secret=secret, from_link=True)
+    return SignedIn(with_role=session, sign_out_url=person.sign_out_url)
 
 
 async def _with_files(

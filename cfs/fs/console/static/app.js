@@ -9,7 +9,7 @@ import { get, may, post, session } from "./api.js";
 import { h, update } from "./dom.js";
 import { clock, sentence } from "./format.js";
 import { currentLocation, link } from "./location.js";
-import { finish, hasReturned, leaveFor } from "./providers.js";
+import { finish, hasReturned, leaveFor, signOutAtProvider } from "./providers.js";
 import * as tasks from "./tasks.js";
 import { banner, code, empty, failure, icon, note } from "./widgets.js";
 import * as audit from "./views/audit.js";
@@ -65,12 +65,12 @@ async function signIn(request) {
 
 async function signOut() {
   // A token that was typed in may also be in use elsewhere, so it stays valid.
-  const revoked = isUser() ? post("/session/key/revoke")
-    : session.current.from_link && post("/session/revoke");
+  const ending = session.current;
+  const revoked = isUser() ? post("/session/key/revoke") : ending.from_link && post("/session/revoke");
   history.replaceState(null, "", "#/"); // the next user must not see the name of this folder
   forgetSession("");
   try {
-    await revoked;
+    await signOutAtProvider(ending, revoked);
   } catch (error) {
     forgetSession(`the session was not revoked: ${error.message}`);
   }

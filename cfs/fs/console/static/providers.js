@@ -5,10 +5,14 @@ import { post } from "./api.js";
 
 const page = () => location.origin + location.pathname;
 
+// A provider's session can outlast a sign-out, so every tab asks for the password at the next sign-in.
+const signedOut = (provider) => `signed-out:${provider}`;
+
 /** Leaves for the provider's sign-in page. */
 export async function leaveFor(provider) {
   const start = { provider, redirect_uri: page() };
-  const { url, state, verifier } = await post("/session/provider/start", start);
+  const ask_again = Boolean(localStorage.getItem(signedOut(provider)));
+  const { url, state, verifier } = await post("/session/provider/start", { ...start, ask_again });
   sessionStorage.setItem("flow", JSON.stringify({ ...start, state, verifier, view: location.hash }));
   location.assign(url);
 }
@@ -24,5 +28,13 @@ export async function finish() {
   sessionStorage.removeItem("flow");
   if (!answer.code) throw new Error(`${flow.provider} refused the sign-in (${answer.error})`);
   const reply = await post("/session/provider", { ...flow, code: answer.code, iss: answer.iss });
-  return reply.with_role ?? reply.with_files;
+  localStorage.removeItem(signedOut(flow.provider));
+  return { ...(reply.with_role ?? reply.with_files), provider: flow.provider, signOutUrl: reply.sign_out_url };
+}
+
+/** Ends the provider's session behind a console session, once the latter is revoked. */
+export async function signOutAtProvider({ provider, signOutUrl }, revoked) {
+  if (provider) localStorage.setItem(signedOut(provider), "yes");
+  await revoked; // a failure must stay on the screen
+  if (signOutUrl) location.replace(signOutUrl);
 }

@@ -13,6 +13,7 @@ from typing import TypeVar
 import trio
 from msgspec.structs import asdict, replace
 
+from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.oidc import Oidc, Provider, Rule
 from cfs.core.errors import NotFound, Refused
@@ -145,9 +146,11 @@ class OidcCommands:
 
     async def _redeem(self, request: admin.OidcRedeem, _by: str) -> admin.OidcPerson:
         issuer = self._console_issuer(request.provider)
-        claims = await code_flow.redeem(issuer, request, self._replica.latest_ms())
+        claims, url = await code_flow.redeem(issuer, request, self._replica.latest_ms())
         await self._seals.provide()
-        return self._person(issuer.provider, claims)
+        if self._replica.require().level < levels.PROVIDER_SIGN_OUT:
+            url = ""  # an older gateway would accept the ID token in it as a web identity
+        return replace(self._person(issuer.provider, claims), sign_out_url=url)
 
     def _console_issuer(self, name: str) -> Issuer:
         table = self._stored.get()

@@ -17,9 +17,13 @@ import jwt
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from cfs.core.api import admin
 from cfs.core.api.oidc import Provider
+from cfs.fs.oidc import code_flow
+from cfs.net.system import SystemEntropy
 
 CLIENT, SECRET = "cfs", "the client's secret: +%"
+PAGE = "https://console.example/"
 DISCOVERY = "/.well-known/openid-configuration"
 
 
@@ -74,18 +78,22 @@ class FakeProvider(ThreadingHTTPServer):
         self.codes[code] = query, self.token(**{"nonce": query["nonce"]} | claims)
         return code
 
-    def answer(self, path, form, authorization):
+    def answer(self, path, form, headers):
         self.requests.append(path)
         self.answers.wait(60)
         if self.fault:
             return self.fault
         if path == DISCOVERY:
-            names = ("jwks_uri", "authorization_endpoint", "token_endpoint")
+            names = ("jwks_uri", "authorization_endpoint", "token_endpoint", "end_session_endpoint")
             endpoints = {name: f"{self.url}/{name}" for name in names}
             return 200, {"issuer": self.url, **endpoints, **self.metadata}
-        return (200, self.key_set()) if path == "/jwks_uri" else self._redeem(form, authorization)
+        if path == "/jwks_uri":  # Kubernetes serves no other type
+            return (200, self.key_set()) if "/jwk-set+json" in headers["accept"] else (406, {})
+        return self._redeem(form, headers["authorization"] or "")
 
     def _redeem(self, form, authorization):
+        if bool(authorization) == ("client_id" in form):  # Okta refuses both together
+            return 401, {"error": "invalid_request"}
         login = base64.b64decode(authorization.removeprefix("Basic ")).decode()
         secret = form.get("client_secret") or unquote(login.partition(":")[2])
         if secret != SECRET:
@@ -104,7 +112,7 @@ class FakeProvider(ThreadingHTTPServer):
 class _Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         form = dict(parse_qsl(self.rfile.read(int(self.headers["content-length"] or 0)).decode()))
-        status, reply = self.server.answer(self.path, form, self.headers["authorization"] or "")
+        status, reply = self.server.answer(self.path, form, self.headers)
         self.send_response(status)
         self.send_header("location", f"{self.server.url}/elsewhere")
         self.end_headers()
@@ -125,6 +133,14 @@ def fake_provider(tls=None) -> Iterator[FakeProvider]:
         finally:
             server.answers.set()
             server.shutdown()
+
+
+async def sign_in(provider, issuer, changes=(), **claims):
+    flow = await code_flow.start(issuer, PAGE, SystemEntropy())
+    assert flow.verifier not in flow.url
+    answer = {"provider": "corp", "redirect_uri": PAGE, "verifier": flow.verifier}
+    answer |= {"state": flow.state, "code": provider.sign_in(flow.url, **claims), **dict(changes)}
+    return await code_flow.redeem(issuer, admin.OidcRedeem(**answer), int(1000 * time.time()))
 
 
 def forgeries(provider, **more):

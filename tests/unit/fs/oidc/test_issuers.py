@@ -16,7 +16,6 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from trio.testing import MockClock
 
 import cfs
-from cfs.core.api import admin
 from cfs.fs.oidc import code_flow, issuers, tokens, transport
 from cfs.fs.oidc.errors import BadSignature, ExpiredIdentity, InvalidIdentity, ProviderFailure
 from cfs.fs.oidc.issuers import Issuer
@@ -25,13 +24,13 @@ from cfs.net.tasks import run_all
 from tests.unit.fs.oidc.provider import (
     CLIENT,
     DISCOVERY,
+    PAGE,
     SECRET,
     SigningKey,
     fake_provider,
     forgeries,
+    sign_in,
 )
-
-PAGE = "https://console.example/"
 
 
 @pytest.fixture
@@ -224,21 +223,13 @@ def test_a_private_ca_is_trusted_only_where_it_is_given(tmp_path):
             trio.run(verify, Issuer(server.provider()), server.token())
 
 
-async def sign_in(provider, issuer, changes=(), **claims):
-    flow = await code_flow.start(issuer, PAGE, SystemEntropy())
-    assert flow.verifier not in flow.url
-    answer = {"provider": "corp", "redirect_uri": PAGE, "verifier": flow.verifier}
-    answer |= {"state": flow.state, "code": provider.sign_in(flow.url, **claims), **dict(changes)}
-    return await code_flow.redeem(issuer, admin.OidcRedeem(**answer), int(1000 * time.time()))
-
-
 @pytest.mark.parametrize("methods", [None, ["client_secret_post"]])
 def test_a_code_works_only_in_its_own_flow(provider, methods):
     provider.metadata = {"token_endpoint_auth_methods_supported": methods}
 
     async def story():
         issuer = Issuer(provider.provider(client_secret=SECRET))
-        assert (await sign_in(provider, issuer, {"iss": provider.url}))["sub"] == "7"
+        assert (await sign_in(provider, issuer, {"iss": provider.url})).claims["sub"] == "7"
         other = await code_flow.start(issuer, PAGE, SystemEntropy())
         for changes, claims, words in (
             ({"state": other.state}, {}, "answer belongs to another sign-in"),
@@ -256,6 +247,31 @@ def test_a_code_works_only_in_its_own_flow(provider, methods):
         assert "outdated" not in str(refusal.value)
 
     trio.run(story)
+
+
+@pytest.mark.parametrize("page", [None, "javascript:alert(1)", "http://sso.example/logout"])
+def test_a_sign_in_works_without_a_usable_address_for_signing_out(provider, page):
+    provider.metadata = {"end_session_endpoint": page}
+    redeemed = trio.run(sign_in, provider, Issuer(provider.provider(client_secret=SECRET)))
+    assert (redeemed.claims["sub"], redeemed.sign_out_url) == ("7", "")
+
+
+def test_each_provider_is_asked_for_a_new_login_in_terms_that_it_knows():
+    assert code_flow.with_login("https://sso.example/a?b=c").endswith("c&prompt=login&max_age=15")
+    assert code_flow.with_login(f"{tokens.GOOGLE}/a?b=c").endswith("c&prompt=select_account")
+
+
+def test_only_google_may_omit_the_scheme_of_its_issuer(provider):
+    def check(named, issuer):
+        token, keys = provider.token(iss=named), provider.key_set()["keys"]
+        assert tokens.verify(token, keys, issuer, [CLIENT], time.time())["iss"] == issuer
+        assert tokens.claimed_issuer(token) == issuer
+
+    check("accounts.google.com", tokens.GOOGLE)
+    check(tokens.GOOGLE, tokens.GOOGLE)
+    for named in ("sso.example", "accounts.google.com"):
+        with pytest.raises(InvalidIdentity, match="issuer"):
+            check(named, "https://sso.example")
 
 
 def test_no_role_imports_the_library_before_it_sees_a_token():

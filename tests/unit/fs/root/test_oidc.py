@@ -6,6 +6,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from cfs.core import levels
 from cfs.core.api.cluster import Role
 from cfs.core.api.oidc import Oidc, Provider, Rule
 from cfs.core.api.root import GetVolumeKeysReply
@@ -70,6 +71,16 @@ def tell(tmp_path, *stories):
                     await console.command("oidc_provider_remove", name="corp")
 
     trio.run(main)
+
+
+def test_an_id_token_reaches_the_browser_only_when_every_gateway_refuses_it(tmp_path, monkeypatch):
+    async def story(console, provider):
+        url = (await console.person())["sign_out_url"]
+        assert url.startswith(f"{provider.url}/end_session_endpoint?id_token_hint=ey")
+        monkeypatch.setattr(levels, "PROVIDER_SIGN_OUT", max(levels.TABLE) + 1)
+        assert (await console.person())["sign_out_url"] == ""
+
+    tell(tmp_path, story)
 
 
 async def sessions_end_with_their_rule(console, provider):

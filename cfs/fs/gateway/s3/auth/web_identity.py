@@ -18,6 +18,7 @@ from cfs.fs.gateway.s3.auth.users import uid_of
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.oidc.accounts import Account, account_of
 from cfs.fs.oidc.claims import Claims, matching, person_of, shown
+from cfs.fs.oidc.code_flow import is_for_console
 from cfs.fs.oidc.errors import BadSignature, ExpiredIdentity, InvalidIdentity, ProviderFailure
 from cfs.fs.oidc.issuers import Issuers, claimed_issuer
 
@@ -56,6 +57,8 @@ class WebIdentities:
             issuer = self._issuers.of(provider, table)
             try:
                 claims = await issuer.verify(token, provider.accepted_audiences, now_ms)
+                if is_for_console(claims):
+                    raise InvalidIdentity("the token is that of a console session; get another")
                 return await admit(self._access, provider, claims, rule_name), claims
             except Refused as error:
                 failures.append(error)

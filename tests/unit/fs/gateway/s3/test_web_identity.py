@@ -3,17 +3,20 @@
 import json
 import os
 import time
+from urllib.parse import parse_qsl, urlsplit
 
 import boto3
 import pytest
+import trio
 from msgspec.structs import replace
 
 from cfs.core.api.oidc import Oidc, Rule
 from cfs.core.api.s3 import Seal
+from cfs.fs.oidc.issuers import Issuer
 from tests.unit.fs.gateway.s3.served import ANN, BOB
 from tests.unit.fs.gateway.s3.temporary import allow, outcome, policy_of, serve_sts
 from tests.unit.fs.gateway.s3.users import may
-from tests.unit.fs.oidc.provider import SigningKey, fake_provider, forgeries
+from tests.unit.fs.oidc.provider import SECRET, SigningKey, fake_provider, forgeries, sign_in
 from tests.unit.fs.oidc.users import user_database
 
 STAFF = Rule(
@@ -67,6 +70,13 @@ def test_a_rule_makes_a_user_of_a_token(sts, provider):
     narrow = federate(sts, token, Policy=policy_of(allow("s3:*", f"{bucket}/a")))
     s3 = sts.client(sts.assume(narrow))
     assert [may(s3.get_object, bucket, key) for key in "ab"] == [True, False]
+
+
+def test_the_token_in_the_address_of_a_sign_out_gives_no_keys(sts, provider):
+    issuer = Issuer(provider.provider(client_secret=SECRET))
+    query = dict(parse_qsl(urlsplit(trio.run(sign_in, provider, issuer).sign_out_url).query))
+    assert outcome(federate, sts, query["id_token_hint"]) == "InvalidIdentityToken"
+    assert outcome(federate, sts, provider.token(nonce="of another application")) == "ok"
 
 
 def test_a_valid_token_alone_gives_nothing(sts, provider):
