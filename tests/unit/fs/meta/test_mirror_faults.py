@@ -1,5 +1,6 @@
 """The mirror deletes nothing without evidence, and a restore claims nothing without proof."""
 
+import errno
 from pathlib import Path
 
 import pytest
@@ -106,6 +107,30 @@ def test_the_mark_of_an_abandoned_copy_survives_a_power_cut():
     machine.stop()
     with pytest.raises(Refused, match="is outdated"):
         machine.choose()
+
+
+def test_a_copy_that_has_missed_a_record_gets_no_other():
+    machine = mirrored()
+    copies = machine.mirror._copies
+    machine.disks["a"].fail(1, errno.EIO)
+    receipts = [copies.send(None), copies.send(None)]
+    assert all(receipt[copies.current[0]].exception() for receipt in receipts)
+
+
+def test_no_copy_is_created_on_another_disk_at_the_same_path():
+    machine = mirrored()
+    disk = machine.mirror._copies.current[0].disk
+    disk.disk_id = "former"
+    assert machine.mirror._create(disk) is None
+    assert machine.copies() == TWO_COPIES
+
+
+def test_a_copy_that_was_discarded_in_use_is_replaced():
+    machine = mirrored()
+    machine.disks["a"].remove(*machine.disks["a"].names())
+    machine.write()
+    assert machine.copies()["a"] == []
+    assert_whole(machine)
 
 
 def test_a_copy_whose_disk_went_back_in_time_is_replaced():
