@@ -41,6 +41,7 @@ class Story:
         self._given_up = set()
         """The changes that a restore may lack without saying so."""
         self._is_told = self._is_torn = False
+        self._flipped = set()
 
     def run(self):
         machine = self.machine
@@ -101,6 +102,10 @@ class Story:
     @contextmanager
     def _keeping(self):
         before = self._acknowledged(oracle.on_data_disks(self.machine))
+        # A damaged last frame passes for a torn one only until the running node appends the next.
+        for copy in self.machine.mirror._copies.current if self.machine.mirror else ():
+            if (place := (copy.disk.disk_id, copy.path.name)) in self._flipped:
+                before.pop(place, None)
         yield
         after = oracle.on_data_disks(self.machine).values()
         for place, changes in before.items():
@@ -165,13 +170,15 @@ class Story:
         return self.random.sample(keys, min(1, len(keys)))
 
     def _flip_copy(self):
-        self._flip(self._disk())
+        self._flipped.add(self._flip(self._disk()))
 
     def _flip(self, disk):
         if files := [(name, len(data)) for name, data in disk.contents().items() if data]:
             name, size = self.random.choice(files)
             span = self.random.choice((size, size, min(size, 60)))
             disk.flip(name, size - 1 - self.random.randrange(span), 1 << self.random.randrange(8))
+            return disk.name, name
+        return None
 
     def _unmount(self):
         self._disk().is_mounted = False

@@ -126,7 +126,7 @@ def stage():
 OLD_COPY = Stored("a0", OLDER, is_marked_current=False)
 
 
-def test_a_newer_copy_stops_the_node_for_good(stage):
+def test_a_newer_copy_stops_the_node_permanently(stage):
     stop = [Stop("a9", is_newer=True)]
     assert stage.observe(stored=(OLD_COPY, Stored("a9", NEWER, True)), wanted=0) == stop
     assert stage.observe(stored=(Stored("b9", NEWER, True),)) == stop
