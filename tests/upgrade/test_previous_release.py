@@ -25,8 +25,9 @@ NEW_COMMANDS = {
     ("s3", "target", "add", "unused", "http://127.0.0.1:9/"): 10,
     ("s3", "key", "revoke-temporary"): 10,
     ("admin", "set", "silent_session_s", "1d"): 9,
+    ("admin", "set", "copies_min", "1"): 12,
 }
-"""Commands of the coming release, and the feature level that each one needs."""
+"""Commands of recent releases, and the feature level that each one needs."""
 GROWTH = (
     ("admin", "findings", "--accept-loss"),
     ("node", "maintenance", "storage1", "--for", "1s", "--detach"),
