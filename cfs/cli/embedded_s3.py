@@ -19,13 +19,13 @@ import trio
 from cfs.core.errors import CfsError, cause_of
 from cfs.fs.disk.whole import write_whole
 from cfs.fs.node.address import is_free
+from cfs.net import listening
 from cfs.net.log import LOG
 
 if TYPE_CHECKING:
     from cfs.fs.node.client_node import ClientNode
 
 ADDRESS = "s3"
-BACKLOG = 128
 BIND_RETRY_S = 0.5
 """Delay between attempts to bind a port that the previous daemon still holds."""
 
@@ -94,18 +94,11 @@ class EmbeddedGateway:
     async def _listen(self, address: tuple[str, int]) -> socket.socket | None:
         """Return a listening socket once the port is free, or None if stopped first."""
         while not self._stopped.is_set():
-            sock = socket.socket()
             try:
-                sock.setblocking(False)
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                sock.bind(address)
-                sock.listen(BACKLOG)
+                return listening.listen(listening.addresses_of(*address)[0])
             except OSError:
-                sock.close()
                 with trio.move_on_after(BIND_RETRY_S):
                     await self._stopped.wait()
-            else:
-                return sock
         return None
 
     async def _wait_for_connection(self, sock: socket.socket) -> bool:

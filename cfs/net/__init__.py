@@ -27,6 +27,7 @@ pool          connections by node id, opened on demand with back-off
 idle_timeout  calls that time out only on a lack of progress
 leaders       routes calls to the leader of a Raft group
 resolver      host names, with their last addresses as a fallback
+listening     the listening sockets of every protocol
 tls           the mutual TLS 1.3 transport
 smc           sockets that use RDMA where both ends can
 smc_diag      which of those sockets really use RDMA
@@ -38,7 +39,7 @@ token         join tokens
 wrapping      encrypts secrets with the master key
 caches        shrinks all caches for the soak test
 counters      named event counters
-http          an HTTP/1.1 server
+http          an HTTP/1.1 server and client
 grpc/         a gRPC server, for Kubernetes
 oncrpc/       ONC RPC, the transport of NFS
 interfaces    moves IP addresses between machines

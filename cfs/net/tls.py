@@ -31,12 +31,13 @@ import struct
 import weakref
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import cast
 
 import trio
 
 from cfs.core.errors import CfsError, Refused, Unavailable
-from cfs.net import smc
+from cfs.net import listening, smc
 from cfs.net.certificates import Subject, is_signed_by, subject_of
 from cfs.net.clocks import format_time
 from cfs.net.counters import Counters
@@ -57,7 +58,7 @@ ATTEMPT_DELAY_S = 0.25
 """Delay between connection attempts to a host's addresses (RFC 8305)."""
 HANDSHAKE_LIMIT_S = 5.0
 HANDSHAKES_MAX = 256
-BACKLOG = 512
+_Attempt = Callable[[], Awaitable[socket.socket]]
 RECORD_BYTES = 16_384
 RECORDS_PER_TURN = 16
 """The number of TLS records received before yielding to other tasks: about 0.1 ms."""
@@ -429,17 +430,9 @@ class TlsTransport:
     async def listen(self, host: str, port: int) -> TlsListener:
         """Bind a TLS listener to an address. Raises Unavailable if the port is in use."""
         try:
-            family, address = (await self.resolver.resolve(host, port))[0]
-            sock = socket.socket(family, socket.SOCK_STREAM, self._protocol)
+            address = listening.usable(await self.resolver.resolve(host, port))[0]
+            sock = listening.listen(address, protocol=self._protocol, dual_stack=True)
         except OSError as error:
-            raise Unavailable(f"cannot listen on {host}:{port}: {error.strerror}") from None
-        try:
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            sock.setblocking(False)
-            sock.bind(address)
-            sock.listen(BACKLOG)
-        except OSError as error:
-            sock.close()
             raise Unavailable(f"cannot listen on {host}:{port}: {error.strerror}") from None
         return TlsListener(sock, self)
 
@@ -559,16 +552,22 @@ async def _send_refusal(sock: ssl.SSLSocket, refusal: Refused) -> None:
 
 
 async def _reach(addresses: list[Address], protocol: int = 0) -> socket.socket:
-    """Connect to the address that answers first. Raises OSError: why the first one failed.
+    """Connect to the address that answers first. Raises OSError."""
+    attempts = [partial(connected, *one, protocol, limit_s=REACH_LIMIT_S) for one in addresses]
+    return await first_connected(attempts, ATTEMPT_DELAY_S)
 
-    Each next one is tried when the one before has failed, or not answered for `ATTEMPT_DELAY_S`.
+
+async def first_connected(attempts: Sequence[_Attempt], delay_s: float) -> socket.socket:
+    """Return the socket of the attempt that succeeds first. Raises OSError: the first failure.
+
+    Each next one begins when the one before has failed, or has lasted for `delay_s`.
     """
     reached: list[socket.socket] = []
     failures: list[OSError] = []
 
-    async def attempt(address: Address, failed: trio.Event) -> None:
+    async def attempt(connect: _Attempt, failed: trio.Event) -> None:
         try:
-            reached.append(await _connected(*address, protocol))
+            reached.append(await connect())
         except OSError as error:
             failures.append(error)
             failed.set()
@@ -577,10 +576,10 @@ async def _reach(addresses: list[Address], protocol: int = 0) -> socket.socket:
 
     try:
         async with open_tasks() as tasks:
-            for address in addresses:
+            for connect in attempts:
                 failed = trio.Event()
-                tasks.start_soon(attempt, address, failed)
-                with trio.move_on_after(ATTEMPT_DELAY_S):
+                tasks.start_soon(attempt, connect, failed)
+                with trio.move_on_after(delay_s):
                     await failed.wait()
         if not reached:
             raise failures[0]
@@ -590,7 +589,9 @@ async def _reach(addresses: list[Address], protocol: int = 0) -> socket.socket:
             late.close()
 
 
-async def _connected(family: int, address: tuple[str, int], protocol: int) -> socket.socket:
+async def connected(
+    family: int, address: tuple[str, int], protocol: int = 0, *, limit_s: float
+) -> socket.socket:
     """Return a connected non-blocking socket. Raises OSError."""
     sock = socket.socket(family, socket.SOCK_STREAM, protocol)
     try:
@@ -598,7 +599,7 @@ async def _connected(family: int, address: tuple[str, int], protocol: int) -> so
         code = sock.connect_ex(address)
         if code == errno.EINPROGRESS:
             code = errno.ETIMEDOUT
-            with trio.move_on_after(REACH_LIMIT_S):
+            with trio.move_on_after(limit_s):
                 await trio.lowlevel.wait_writable(sock)
                 code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
             if code == errno.ETIMEDOUT and smc.is_negotiating(sock):

@@ -25,13 +25,13 @@ _BIND_V6_ONLY = Path("/proc/sys/net/ipv6/bindv6only")
 
 def is_free(address: tuple[str, int]) -> bool:
     """Return whether a TCP address is free to bind."""
-    with socket.socket(socket.AF_INET6 if ":" in address[0] else socket.AF_INET) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in address[0] else socket.AF_INET) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind(address)
-        except OSError:
-            return False
-        return True
+    except OSError:
+        return False
+    return True
 
 
 class NodeTransport(MemberTransport):
@@ -102,7 +102,7 @@ def _is_ours(address: str) -> bool:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.bind((address, 0))
     except OSError as error:
-        return error.errno != errno.EADDRNOTAVAIL
+        return error.errno not in {errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}
     return True
 
 

@@ -15,16 +15,17 @@ from collections.abc import Callable
 import trio
 
 from cfs.core.errors import Unavailable
+from cfs.net import listening
 from cfs.net.http.connection import Connection, ServiceSettings
 from cfs.net.http.head import HEAD_BYTES_MAX, compose
 from cfs.net.http.message import ErrorResponder, RequestHandler, plain_text_error
 from cfs.net.http.stream import Gone, Stream, accept_tls
 from cfs.net.log import LOG
 from cfs.net.ports import Entropy
+from cfs.net.resolver import Resolver
 from cfs.net.system import SystemEntropy
 
 CONNECTIONS_MAX = 1024
-BACKLOG = 512
 HANDSHAKE_S = 10.0
 STOP_S = 10.0
 ACCEPT_RETRY_S = 0.1
@@ -93,9 +94,9 @@ class Service:
             task_status.started()
             async with trio.open_nursery() as nursery:
                 with self._stopping:
-                    async with trio.open_nursery() as listening:
+                    async with trio.open_nursery() as accepting:
                         for sock in sockets:
-                            listening.start_soon(self._accept, sock, nursery)
+                            accepting.start_soon(self._accept, sock, nursery)
                 for sock in sockets:
                     sock.close()
         finally:
@@ -191,25 +192,12 @@ class Service:
 
 async def _listen(host: str, port: int) -> list[socket.socket]:
     """Listen on every address of `host` (empty: all interfaces). Raises Unavailable."""
-    sockets: list[socket.socket] = []
     try:
-        resolved = await trio.socket.getaddrinfo(
-            host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-        )
-        for family, *_, address in resolved:
-            if port == 0 and sockets:
-                break
-            sock = socket.socket(family, socket.SOCK_STREAM)
-            sockets.append(sock)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            if family == socket.AF_INET6:
-                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-            sock.setblocking(False)
-            sock.bind(address)
-            sock.listen(BACKLOG)
+        if host:
+            addresses = listening.usable(await Resolver().resolve(host, port))
+        else:
+            addresses = listening.addresses_of("", port)
+        return listening.listen_at_all(addresses if port else addresses[:1])
     except OSError as error:
-        for sock in sockets:
-            sock.close()
         message = f"cannot listen on {host or '*'}:{port}: {error.strerror or error}"
         raise Unavailable(message) from None
-    return sockets

@@ -14,6 +14,7 @@ from contextlib import ExitStack, suppress
 
 import trio
 
+from cfs.net import listening
 from cfs.net.log import LOG
 from cfs.net.oncrpc.dispatch import Dispatcher, Reply, Unanswered
 from cfs.net.oncrpc.message import Call, Origin, decode_call
@@ -40,7 +41,6 @@ IDLE_S = 360.0
 """How long a connection may go without a complete call. Clients close theirs after 300 s."""
 STRANGER_IDLE_S = 10.0
 PAUSE_S = 0.1
-_IP_PKTINFO = 8
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 _Ancillary = list[tuple[int, int, bytes]]
 
@@ -92,12 +92,8 @@ class Server:
 
     def listen(self, host: str, port: int) -> None:
         """Listen on TCP and UDP at an IP address, or at all if it is empty. Raises OSError."""
-        hosts = [host] if host else ["0.0.0.0", *(["::"] if socket.has_dualstack_ipv6() else [])]  # noqa: S104
         kinds = socket.SOCK_STREAM, socket.SOCK_DGRAM
-        with ExitStack() as stack:
-            sockets = [_bind(stack, one, port, kind) for one in hosts for kind in kinds]
-            stack.pop_all()
-        for sock in sockets:
+        for sock in listening.listen_at_all(listening.addresses_of(host, port), kinds):
             scope = trio.CancelScope()
             self._listeners.setdefault(host, []).append((sock, scope))
             self._nursery.start_soon(self._listen, sock, scope)
@@ -250,24 +246,6 @@ async def _acquire(*semaphores: trio.Semaphore) -> ExitStack:
                 await semaphore.acquire()
             stack.callback(semaphore.release)
         return stack.pop_all()
-
-
-def _bind(stack: ExitStack, host: str, port: int, kind: int) -> socket.socket:
-    ipv6 = ":" in host
-    sock = stack.enter_context(socket.socket(socket.AF_INET6 if ipv6 else socket.AF_INET, kind))
-    sock.setblocking(False)
-    if ipv6:
-        sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-    if kind == socket.SOCK_STREAM:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    elif ipv6:
-        sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
-    else:
-        sock.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
-    sock.bind((host, port))
-    if kind == socket.SOCK_STREAM:
-        sock.listen(socket.SOMAXCONN)
-    return sock
 
 
 def _close(sock: socket.socket) -> None:

@@ -32,14 +32,14 @@ def test_a_refusing_address_is_skipped():
 def test_a_silent_address_does_not_block_the_next(monkeypatch):
     listener, good = listening()
     silent = (socket.AF_INET, (HOST, 1))
-    connected = tls._connected
+    connected = tls.connected
 
-    async def connect(family, address, protocol):
+    async def connect(family, address, protocol, **limit):
         if address == silent[1]:
             await trio.sleep_forever()
-        return await connected(family, address, protocol)
+        return await connected(family, address, protocol, **limit)
 
-    monkeypatch.setattr(tls, "_connected", connect)
+    monkeypatch.setattr(tls, "connected", connect)
     with listener, trio.run(tls._reach, [silent, good]) as sock:
         assert sock.getpeername() == good[1]
 

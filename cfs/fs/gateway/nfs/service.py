@@ -21,6 +21,7 @@ from cfs.fs.gateway.nfs.exports import ExportTable
 from cfs.fs.gateway.served_paths import CHECK_S
 from cfs.fs.gateway.served_volumes import ServedVolumes
 from cfs.fs.gateway.service import listen_address
+from cfs.net import listening
 from cfs.net.log import LOG
 from cfs.net.oncrpc import portmap
 from cfs.net.oncrpc.dispatch import Dispatcher, Program
@@ -180,7 +181,7 @@ class NfsService:
             self._ports.append(portmap.PORT)
 
     def _registered_hosts(self) -> list[str]:
-        ipv6 = ":" in self._host or (not self._host and socket.has_dualstack_ipv6())
+        ipv6 = listening.addresses_of(self._host, 0)[-1][0] == socket.AF_INET6
         return [_ANY, "::"] if ipv6 else [_ANY]
 
 

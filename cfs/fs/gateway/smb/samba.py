@@ -20,6 +20,7 @@ from cfs.fs.gateway.smb import watchdog
 from cfs.fs.gateway.smb.configuration import Configuration
 from cfs.fs.gateway.smb.domain.winbind import Winbind
 from cfs.fs.gateway.smb.permissions.trustees import local_sid
+from cfs.net import listening
 
 SMBD = "/usr/sbin/smbd"
 START_S = 60.0
@@ -61,10 +62,8 @@ def check_machine() -> None:
 
 def bind(host: str, port: int) -> socket.socket:
     """Return a socket that listens at an address, or at all for "". Raises SambaError."""
-    both = not host and socket.has_dualstack_ipv6()
-    family = socket.AF_INET6 if both or ":" in host else socket.AF_INET
     try:
-        return socket.create_server((host, port), family=family, dualstack_ipv6=both)
+        return listening.listen(listening.addresses_of(host, port)[-1], dual_stack=not host)
     except OSError as error:
         raise SambaError(
             f"cannot listen for SMB at {host}:{port}: {os.strerror(error.errno or 0)}; stop "
