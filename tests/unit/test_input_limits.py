@@ -410,7 +410,7 @@ CHECKS = {
         Beyond(), Beyond(), Beyond(length=n), Beyond(), {}
     ),
     "fs.gateway.s3.minio.source DOCUMENT_BYTES_MAX": lambda m, n: m.Download.read(
-        MagicMock(_response=MagicMock(read=lambda _: many(n - 1), length=0))
+        MagicMock(_source=MagicMock(call=lambda *_: many(n - 1)))
     ),
     "fs.index.child WAITING_MAX": lambda m, n: m.Child.call(
         Beyond(_lock=MagicMock(statistics=lambda: Fake(tasks_waiting=n - 1))),

@@ -1,5 +1,7 @@
 """A bucket of an S3-compatible service, accessed through obstore.
 
+The library makes its own connections; these are the only ones that bypass `cfs.net.http.client`.
+
 Retries happen here and not in the library, so that one budget also covers what the library does not
 retry: S3's transient errors with status 400, wrong bytes, and renewed credentials.
 

@@ -6,13 +6,14 @@ make root open a path. The content is untrusted until its signature is verified.
 
 from __future__ import annotations
 
-import http.client
+import re
 import sys
-import urllib.request
+from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import BinaryIO
 
-from cfs.core.errors import Refused
+from cfs.core.errors import CfsError, Refused
 from cfs.core.releases import check_source
 
 SILENCE_S = 60.0
@@ -21,25 +22,53 @@ BLOCK_BYTES = 1 << 20
 
 def copy(location: str, output: BinaryIO, bytes_max: int) -> None:
     """Copy a file to `output`. Raises Refused, also if it is longer than `bytes_max`."""
+    check_source(location)
+    left = bytes_max
+
+    def write(block: bytes | memoryview) -> None:
+        nonlocal left
+        left -= len(block)
+        if left < 0:
+            raise Refused(f"it is larger than {bytes_max} bytes; check the release")
+        output.write(block)
+
     try:
-        with _open(location) as file:
-            left = bytes_max
-            while block := file.read(BLOCK_BYTES):
-                left -= len(block)
-                if left < 0:
-                    raise Refused(f"it is larger than {bytes_max} bytes; check the release")
-                output.write(block)
+        (_read_file if location.startswith("/") else _read_url)(location, write)
         output.flush()
-    except (OSError, ValueError, http.client.HTTPException) as error:
+    except (OSError, CfsError) as error:
         raise Refused(getattr(error, "strerror", None) or str(error)) from None
 
 
-def _open(location: str) -> BinaryIO:
-    check_source(location)
-    if location.startswith("/"):
-        return Path(location).open("rb")
-    response: BinaryIO = urllib.request.urlopen(location, timeout=SILENCE_S)  # noqa: S310 - checked
-    return response
+def without_login(location: str) -> str:
+    """Return a location without the user name and password that a URL may have."""
+    return re.sub("^(https?://)[^/]*@", r"\1", location)
+
+
+def _read_file(path: str, write: Callable[[bytes], None]) -> None:
+    with Path(path).open("rb") as file:
+        while block := file.read(BLOCK_BYTES):
+            write(block)
+
+
+def _read_url(url: str, write: Callable[[memoryview], None]) -> None:
+    import trio  # noqa: PLC0415 - slow imports, which a directory does not need
+
+    from cfs.net.http.client import Client  # noqa: PLC0415
+
+    async def read() -> None:
+        block = memoryview(bytearray(BLOCK_BYTES))
+        with (
+            closing(Client(silence_s=SILENCE_S)) as client,
+            closing(await client.get_redirected(url)) as response,
+        ):
+            if response.status != 200:
+                raise Refused(f"HTTP status {response.status}; check the release's location")
+            while count := await response.read_into(block):
+                write(block[:count])
+
+    if url != without_login(url):
+        raise Refused("its URL has a user name, which every process could see; use another source")
+    trio.run(read)
 
 
 if __name__ == "__main__":

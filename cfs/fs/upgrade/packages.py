@@ -141,7 +141,7 @@ class Packages:
                 group=nobody.pw_gid,
                 extra_groups=(),
                 timeout_s=timeout_s,
-                name=f"reading {location} as the user nobody",
+                name=f"reading {download.without_login(location)} as the user nobody",
             )
         # A copy, because an unprivileged process could have kept the descriptor and write later.
         shutil.copyfile(received, self._downloads / name)

@@ -1,4 +1,4 @@
-"""A small HTTP/1.1 server on trio, used for metrics, health checks and S3.
+"""A small HTTP/1.1 server on trio, used for metrics, health checks and S3, and a client.
 
     async def handle(request: Request) -> Response:
         return Response(body=b"ok")
@@ -13,5 +13,8 @@ body        reads request bodies directly into the caller's buffer
 connection  serves the requests of one connection in order
 proxies     finds the client address behind load balancers
 service     listens, limits connections and shuts down gracefully
-webhook     the client that posts alerts and bucket notifications
+client      sends outgoing requests, and keeps their connections
+routes      connects the client directly or through a proxy
+blocking    runs the client for callers that block
+webhook     posts alerts and bucket notifications
 """

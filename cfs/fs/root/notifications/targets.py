@@ -23,7 +23,7 @@ from cfs.core.root import volumes
 from cfs.fs.notifications.rules import TARGET_NAME
 from cfs.fs.root.notifications import signing
 from cfs.fs.root.runtime.tables import StoredTable
-from cfs.net.http import webhook
+from cfs.net.http import routes, webhook
 
 TARGETS_MAX = 100
 """The root leader runs a worker for each, with its own connections and pages of events."""
@@ -96,6 +96,6 @@ async def _check_ca(ca: str, scheme: str) -> None:
     if len(ca) > CA_BYTES_MAX or "PRIVATE KEY" in ca:
         raise Malformed(f"the CA must be certificates only, of at most {CA_BYTES_MAX >> 10} KiB")
     try:
-        await trio.to_thread.run_sync(webhook.trusting, ca)
+        await trio.to_thread.run_sync(routes.trusting, ca)
     except (ssl.SSLError, ValueError, TypeError):
         raise Malformed("the CA is not a certificate; give a file in PEM format") from None

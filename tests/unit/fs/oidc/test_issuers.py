@@ -138,7 +138,7 @@ def test_known_keys_outlast_an_outage_for_a_day(provider):
     run(story)
 
 
-def test_a_provider_that_hangs_delays_one_request_and_takes_few_threads(provider):
+def test_a_provider_that_hangs_delays_one_request_and_takes_few_connections(provider):
     async def story(clock):
         issuer, token = Issuer(provider.provider()), provider.token()
         await verify(issuer, token)
@@ -156,7 +156,7 @@ def test_a_provider_that_hangs_delays_one_request_and_takes_few_threads(provider
                 nursery.start_soon(ask)
             assert await verify(issuer, token)
             await trio.testing.wait_all_tasks_blocked()
-            assert issuer.transport._threads.borrowed_tokens <= transport.REQUESTS_AT_ONCE
+            assert issuer.transport._turns.borrowed_tokens == transport.REQUESTS_AT_ONCE
             clock.jump(transport.TIMEOUT_S)
 
     run(story)

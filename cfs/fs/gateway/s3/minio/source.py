@@ -5,13 +5,10 @@ obstore, which `cfs.fs.bucket` uses, has no requests for versions, tags or bucke
 
 from __future__ import annotations
 
-import http.client
 import re
-import ssl
-from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager
-from functools import partial
-from typing import NamedTuple
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import closing
+from typing import NamedTuple, TypeVar, TypeVarTuple
 from urllib.parse import parse_qsl, quote, unquote_to_bytes, urlencode, urlsplit
 
 from awscrt import auth
@@ -21,6 +18,8 @@ from cfs.core.errors import Refused, Unavailable
 from cfs.fs.gateway.s3.protocol.documents import Tree, parse
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.scalars import read_decimal, read_iso_date
+from cfs.net.http.blocking import ClientThread
+from cfs.net.http.client import Client, RequestFailure, Response, UntrustedServer
 
 TIMEOUT_S = 120.0
 DOCUMENT_BYTES_MAX = 64 << 20
@@ -28,6 +27,8 @@ DOCUMENT_BYTES_MAX = 64 << 20
 PAGE_MAX = 1000
 _DETAIL = r"<{0}>([^<]*)</{0}>|\"{0}\":\s*\"([^\"]*)\""
 """Matches a field of an error, which is XML in the S3 API and JSON in the admin API."""
+_T = TypeVar("_T")
+_Args = TypeVarTuple("_Args")
 
 
 class Rejected(Refused):
@@ -69,60 +70,43 @@ class VersionPage(NamedTuple):
 class Download:
     """A response whose body has not been read yet. Closing it frees its connection."""
 
-    def __init__(self, source: Source, connection: http.client.HTTPConnection) -> None:
-        self._source, self._connection = source, connection
-        self._response = connection.getresponse()
-        self.status = self._response.status
-        self.headers = {name.lower(): value for name, value in self._response.getheaders()}
+    def __init__(self, source: Source, response: Response) -> None:
+        self._source, self._response = source, response
+        self.status, self.headers = response.status, response.headers
 
     def read_into(self, buffer: memoryview) -> int:
         """Read a part of the body; return 0 at its end. Raises Unavailable."""
-        with self._source.reaching():
-            count = self._response.readinto(buffer)
-            if not count and self._response.length:
-                raise http.client.IncompleteRead(b"", self._response.length)
-            return count
+        return self._source.call(self._response.read_into, buffer)
 
     def read(self) -> bytes:
         """Read a body that is a document. Raises Unavailable, Refused."""
-        with self._source.reaching():
-            data = self._response.read(DOCUMENT_BYTES_MAX)
-            if len(data) < DOCUMENT_BYTES_MAX and self._response.length:
-                raise http.client.IncompleteRead(b"", self._response.length)
+        data = self._source.call(self._response.read, DOCUMENT_BYTES_MAX)
         if len(data) == DOCUMENT_BYTES_MAX:
             raise Refused(f"{self._source.url} sends a document of {len(data)} bytes or more")
         return data
 
     def close(self) -> None:
         """Keep the connection for another request if the body was read, or else end it."""
-        if self._response.isclosed() and not self._response.length:
-            self._source.idle.append(self._connection)
-        else:
-            self._connection.close()
+        self._source.thread.release(self._response)
 
 
 class Source:
-    """One MinIO deployment. Every call raises Unavailable, or Rejected. No proxy is used."""
+    """One MinIO deployment. Every call raises Unavailable, or Rejected."""
 
     def __init__(self, url: str, access: str, secret: str, ca_certificate: str = "") -> None:
         """Prepare the client, without a request. Raises Refused."""
         self.url, self.access, self.secret = url.rstrip("/"), access, secret
-        self.idle: list[http.client.HTTPConnection] = []
-        """Connections to use again: no more than there have been concurrent calls."""
         self._region = "us-east-1"
         if not re.fullmatch(r"https?://([\w.-]+|\[[0-9a-f:.]+\])(:\d{1,5})?", self.url, re.ASCII):
-            raise Refused(f"{url!r} is not MinIO's S3 address; write one like http://minio:9000")
+            shown = re.sub(r"^(\w+://)?.*@", r"\1USER@", url)  # it may have a password
+            raise Refused(f"{shown!r} is not MinIO's S3 address; write one like http://minio:9000")
         if not re.fullmatch(r"[!-~]+", access):
             raise Refused(f"{access!r} is not an access key; give the name of MinIO's root user")
         self._host = urlsplit(self.url).netloc
-        self._connect = partial(http.client.HTTPConnection, self._host, timeout=TIMEOUT_S)
-        if url.startswith("https"):
-            context = ssl.create_default_context(cadata=ca_certificate or None)
-            self._connect = partial(
-                http.client.HTTPSConnection, self._host, timeout=TIMEOUT_S, context=context
-            )
-        elif ca_certificate:
+        if ca_certificate and not url.startswith("https"):
             raise Refused(f"{url} does not use TLS; omit --ca, or write https://")
+        self._client = Client(ca=ca_certificate, silence_s=TIMEOUT_S, direct_first=True)
+        self.thread = ClientThread(self._client)
 
     def admin(self, name: str, **query: str) -> bytes:
         """Return the answer to a request of the admin API."""
@@ -198,20 +182,18 @@ class Source:
 
     def close(self) -> None:
         """End the idle connections."""
-        while self.idle:
-            self.idle.pop().close()
+        self.thread.close()
 
-    @contextmanager
-    def reaching(self) -> Iterator[None]:
-        """Translate the errors of a connection."""
+    def call(self, method: Callable[[*_Args], Awaitable[_T]], *arguments: *_Args) -> _T:
+        """Run a method of the HTTP client or of a response, and translate its errors."""
         try:
-            yield
-        except ssl.SSLCertVerificationError as error:
+            return self.thread.call(method, *arguments)
+        except UntrustedServer as error:
             raise Refused(
-                f"the certificate of {self.url} is not trusted ({error.verify_message}); check its "
-                "name, or give its CA with --ca"
+                f"the certificate of {self.url} is not trusted ({error.detail['check']}); check "
+                "its name, or give its CA with --ca"
             ) from None
-        except (OSError, OverflowError, UnicodeError, http.client.HTTPException) as error:
+        except RequestFailure as error:
             raise Unavailable(f"{self.url} cannot be reached: {error}") from None
 
     def _open(
@@ -220,7 +202,10 @@ class Source:
         target = f"{path}?{urlencode(query, quote_via=quote, errors='surrogateescape')}".rstrip("?")
         for _ in range(2):  # the second time in the region that the first refusal names
             region = self._region
-            response = self._send(method, target, self._signed(method, target, headers, region))
+            signed = self._signed(method, target, headers, region).items()
+            response = Download(
+                self, self.call(self._client.request, method, self.url + target, signed)
+            )
             if response.status == 200:
                 return response
             with closing(response):
@@ -236,21 +221,6 @@ class Source:
             raise Unavailable(answer)
         is_marker = response.headers.get("x-amz-delete-marker") == "true"
         raise Rejected(answer, response.status, code, is_marker=is_marker)
-
-    def _send(self, method: str, target: str, headers: Mapping[str, str]) -> Download:
-        while True:
-            try:
-                connection, is_reused = self.idle.pop(), True
-            except IndexError:
-                connection, is_reused = self._connect(), False
-            try:
-                with self.reaching():
-                    connection.request(method, target, headers=headers)
-                    return Download(self, connection)
-            except Unavailable:
-                connection.close()
-                if not is_reused:  # MinIO closes idle connections
-                    raise
 
     def _signed(
         self, method: str, target: str, headers: Mapping[str, str], region: str

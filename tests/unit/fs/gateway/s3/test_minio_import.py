@@ -10,6 +10,7 @@ import uuid
 from types import SimpleNamespace
 
 import pytest
+import trio
 
 from cfs.core.api.s3 import Access
 from cfs.core.errors import Refused, Unavailable
@@ -255,7 +256,9 @@ def test_the_client_signs_and_pages_through_versions(served, s3, bucket, monkeyp
     assert client.described(bucket, found[0]).tags == found[0].tags == {"k": "v"}
     with pytest.raises(Rejected, match="PreconditionFailed"):
         client.download(bucket, found[0]._replace(etag="other"))
-    assert (client.setting(bucket, "policy"), len(client.idle)) == (b"", 1)
+    assert client.setting(bucket, "policy") == b""
+    client.thread.call(trio.lowlevel.checkpoint)  # after the release of the last response
+    assert len(client._client._idle) == 1
     client.close()
     with pytest.raises(Refused, match="not MinIO's S3 address"):
         Source("minio:9000/photos", ROOT.access, ROOT.secret)
