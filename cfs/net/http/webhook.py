@@ -49,7 +49,7 @@ class Webhook:
     """
 
     def __init__(self, url: str, ca: str = "") -> None:
-        self._url, self._origin = url, origin(url)
+        self._url, self._origin = parse(url), origin(url)
         self._client = Client(ca=ca, direct_first=True)
 
     async def __aenter__(self) -> Self:
@@ -77,7 +77,7 @@ class Webhook:
 
     async def _post(self, body: bytes, headers: Headers) -> int:
         with trio.fail_after(TIMEOUT_S):
-            response = await self._client.request("POST", self._url, headers, body)
+            response = await self._client.request("POST", self._url.geturl(), headers, body)
         with closing(response), trio.move_on_after(BODY_S), suppress(RequestFailure):
             await response.read(BODY_BYTES_MAX)
         return response.status
