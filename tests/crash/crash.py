@@ -140,7 +140,8 @@ class CaseRun:
         self.settled = False
         self.crashed = trio.Event()
         self.tried = 0
-        self.sent = -1
+        self.progress = (-1, -1)
+        """The bytes that the client had sent, and the operations answered, at the last point."""
 
     def _model(self) -> Tree:
         tree = fixed()
@@ -192,10 +193,10 @@ class CaseRun:
         if self.kind:
             return
         self.point += 1
-        sent = self.base.sent[CLIENT]
+        progress = self.base.sent[CLIENT], self.base.acked
         for kind in self.choice.kinds:
-            if kind == "client" and sent == self.sent and not self.settled:
-                continue  # nothing sent since the previous point: an equivalent crash
+            if kind == "client" and progress == self.progress and not self.settled:
+                continue  # equivalent to the crash at the previous point
             if not self.choice.selects(self.point, kind):
                 continue
             self.tried += 1
@@ -205,7 +206,7 @@ class CaseRun:
                 if inside and kind != "client":
                     raise OSError(errno.EIO, "power failure")
                 return
-        self.sent = sent
+        self.progress = progress
 
     def ended(self, status: int) -> None:
         """Report a test failure if a forked child process exited with a nonzero status."""
