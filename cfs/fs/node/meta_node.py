@@ -262,9 +262,10 @@ class MetaNode:
     @contextmanager
     def _advising(self, *other_damage: type[Exception]) -> Iterator[None]:
         """Add the remedy to an error about damaged metadata."""
+        damage: tuple[type[Exception], ...] = (Corrupt, *other_damage)
         try:
             yield
-        except (Corrupt, *other_damage) as error:
+        except damage as error:
             fact = error.detail.get("fact", error) if isinstance(error, Corrupt) else error
             name = self.process.member.name
             raise Corrupt(
