@@ -28,11 +28,9 @@ class Identities:
         )
         return node_directory.path
 
-    def save(self, path):
-        """Skip saving a cluster member's key and certificate, which these tests do not need.
-
-        This stands in for `Identity.save`, for `write_identity`.
-        """
+    def files(self):
+        """Stand in for `Identity.files`, because these tests need no key or certificate."""
+        return {}
 
 
 @pytest.fixture
