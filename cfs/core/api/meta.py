@@ -373,7 +373,12 @@ class Mutate(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """For operations that the client has acknowledged, the versions of the inodes before them.
 
     From level 8, the first operation on an inode fails with ESTALE if the session has lost its
-    WRITE lease and the inode has another version.
+    WRITE lease and the inode has another version. From level 12, only a conflict does that.
+    """
+    users: dict[int, Caller | None] = {}
+    """The user behind the acknowledged operations from each position on; None if it is unknown.
+
+    From level 12, a permission that was withdrawn from other users is then no conflict.
     """
 
 

@@ -53,7 +53,7 @@ files              committing extents and truncating
 pages              extent pages and their reverse references
 extents            operations on extent lists
 leases             WRITE leases
-lost_delegations   the changes of a directory that conflict with a returning client's queue
+lost_delegations   the changes of an inode that conflict with a returning client's queue
 journal            validation and replay of fsync journals
 queue_journal      the same for the journals of delegated directories
 packing            moves inline chunks into segments

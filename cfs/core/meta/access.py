@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import errno
 import stat
+from itertools import combinations_with_replacement
 from typing import Protocol
 
 from cfs.core.api.meta import Caller, Create, MakeOrphan, RemoveXattr, SetAttr, SetXattr
@@ -33,6 +34,8 @@ CAPABILITY = b"security.capability"
 """The extended attribute that holds file capabilities; modifying the file removes it."""
 _SPACES = frozenset({b"user", b"trusted", b"security"})
 _WITH_USER_XATTRS = frozenset({stat.S_IFREG, stat.S_IFDIR})
+COMPARED_IDS_MAX = 16
+"""The most users and groups for which `may_withdraw` is exact, because its time is cubic."""
 
 
 class Subject(Protocol):
@@ -75,6 +78,23 @@ def _acl_permits(inode: Subject, caller: Caller, want: int) -> bool:
                 return True
             member = True
     return not member and acl.other & want == want
+
+
+def may_withdraw(before: Subject, after: Subject, want: int) -> bool:
+    """Return whether a change of mode, owner or ACL may take all of `want` from any user.
+
+    Two groups stand for any membership: one that granted the permission, and one that denies it.
+    """
+    if all(getattr(before, f) == getattr(after, f) for f in ("mode", "uid", "gid", "acl")):
+        return False
+    lists = [acls.of_mode(inode.mode, inode.acl) for inode in (before, after)]
+    uids = {before.uid, after.uid, *(uid for acl in lists for uid, _ in acl.users)}
+    gids = {before.gid, after.gid, *(gid for acl in lists for gid, _ in acl.groups)}
+    if len(uids) + len(gids) > COMPARED_IDS_MAX:
+        return True
+    memberships = list(combinations_with_replacement((*gids, -1), 2))
+    callers = (Caller(uid, gid, (other,)) for uid in (*uids, -1) for gid, other in memberships)
+    return any(permits(before, c, want) and not permits(after, c, want) for c in callers)
 
 
 def in_group(caller: Caller, gid: int) -> bool:

@@ -12,7 +12,7 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     DropLeases         Done            drop recalled WRITE leases
     RevokeLeases       Done            take leases from a silent session, which stays open
     RevokeLocks        Done            take its locks on one file too
-    RecordChanges      Done            record the changes of directories that it is about to lose
+    RecordChanges      Done            record the changes of inodes that it is about to lose
     ParkSession        Done            record a long silence, so that no leader waits for a session
     ResumeSession      Done            record that the session's client is back
     Replay             Done            apply a client's journalled writes to their file
@@ -320,7 +320,7 @@ class RevokeLocks(msgspec.Struct, frozen=True, array_like=True, kw_only=True, ta
 class RecordChanges(
     msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="record_changes"
 ):
-    """Start the histories of the directories among `inos` that are delegated to a session.
+    """Start the histories of the inodes among `inos` on which a session holds WRITE.
 
     It precedes their revocation in the same entry; see `lost_delegations`.
     """

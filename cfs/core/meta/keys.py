@@ -14,7 +14,7 @@
     w ino8                          holder of the WRITE lease
     W session8 ino8                 the same, by session
     Z session8 block8               which of its leases on 256 consecutive inodes are suspended
-    X ino8                          changes since delegations were revoked; see `lost_delegations`
+    X ino8                          changes since WRITE leases were revoked; see `lost_delegations`
     k ino8 flavour1 session8 owner8 one owner's locks on a file
     K session8 ino8 flavour1 owner8 the same, by session
     R request16                     receipt of a gateway client's request; see `receipts`

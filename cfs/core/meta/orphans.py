@@ -61,7 +61,7 @@ def reclaim(draft: Draft, command: Reclaim) -> Reclaimed:
         trimming.forget(draft, ino)
     if stat.S_ISDIR(inode.mode):
         name_index.drop(draft, ino)
-        lost_delegations.forget(draft, ino)
+    lost_delegations.forget(draft, ino)
     file_locks.drop_inode(draft, ino)
     draft.drop_inode(ino)
     draft.delete(keys.orphan(ino))

@@ -237,13 +237,22 @@ class Suspended(msgspec.Struct, frozen=True, array_like=True):
     """A little-endian number, whose lowest bit stands for the block's first inode."""
 
 
+class History(msgspec.Struct, frozen=True, array_like=True):
+    """Other sessions' changes of an inode since a session has lost its WRITE lease."""
+
+    session: int
+    version: int
+    """The version of a file up to which the history is complete; 0 for a directory."""
+    changes: bytes
+    """An 8-byte `keys.name_hash` of each change."""
+
+
 class LostDelegations(msgspec.Struct, frozen=True, array_like=True):
-    """The changes of a directory since sessions have lost their delegation of it."""
+    """The histories of an inode, oldest loss first; see `lost_delegations`."""
 
     LEVEL: ClassVar[int] = levels.LOST_DELEGATIONS
 
-    histories: tuple[tuple[int, bytes], ...]
-    """Each session, oldest loss first, with an 8-byte `keys.name_hash` of each change."""
+    histories: tuple[History, ...]
 
 
 class Range(msgspec.Struct, frozen=True, array_like=True):

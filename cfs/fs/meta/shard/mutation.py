@@ -279,7 +279,7 @@ class Mutations:
             if leader.group.applied != planned_at and not request.chained:
                 self._check_unchanged(leader, own, ops, [i for i in inos if ino_key(i) in keys])
             if request.versions and keys and leader.level >= levels.WRITE_GRACE:
-                await _refuse_outdated(leader, own, request.versions, first_seq, ops)
+                await _refuse_outdated(leader, own, request, first_seq, ops)
                 await _pass_freeze(leader, ops)  # a refusal waits for the log
             if not leader.group.is_leader:
                 raise NotLeader(f"shard {leader.shard} moved", leader=leader.group.leader)
@@ -411,16 +411,16 @@ async def _refuse(leader: ShardLeader, session: int, seq: int, error: FsError) -
 
 
 async def _refuse_outdated(
-    leader: ShardLeader, session: int, versions: dict[int, int], first_seq: int, ops: Sequence[Any]
+    leader: ShardLeader, session: int, request: meta.Mutate, first_seq: int, ops: Sequence[Any]
 ) -> None:
     """Refuse the first operation that conflicts with a change since its client lost a lease.
 
-    Every change of a file does; `lost_delegations` decides for a directory.
-    The operations are chained, so the shard skips those behind it. The caller has recalled the
-    other clients' leases.
+    `lost_delegations` decides that. The operations are chained, so the shard skips those behind it.
+    The caller has recalled the other clients' leases.
     """
-    state = leader.group.state
+    state, versions, user = leader.group.state, request.versions, None
     for seq, op in enumerate(ops, first_seq):
+        user = request.users.get(seq - request.first_seq, user)
         if read.answer(state, session, seq) is not None:
             continue
         affected = touched(state, op)
@@ -431,7 +431,7 @@ async def _refuse_outdated(
             if inode is None or inode.version == versions[ino]:
                 continue
             names = [name for parent, name in affected.names if parent == ino]
-            if not lost_delegations.is_unaffected(state, session, ino, op, names):
+            if not lost_delegations.is_unaffected(state, session, ino, op, names, user):
                 error = FsError(errno.ESTALE, f"inode {ino} has changed since its lease was lost")
                 await _refuse(leader, session, seq, error)
                 return

@@ -5,6 +5,9 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import random
+from itertools import combinations
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -391,3 +394,39 @@ def test_reading_extended_attributes(name: bytes, caller: Caller | None, number:
     with pytest.raises(FsError) if number else contextlib.nullcontext() as refused:
         access.may_get_xattr(tree.attr(tree.f), name, caller)
     assert number == (refused.value.errno if refused is not None else 0)
+
+
+def test_a_withdrawal_is_found_for_every_membership_of_groups() -> None:
+    rng, ids = random.Random(1), (1, 2, 3)
+    memberships = [groups for size in range(4) for groups in combinations(ids, size)]
+    callers = [Caller(uid, 9, groups) for uid in (*ids, 9) for groups in memberships]
+
+    def subject() -> Any:
+        def entries() -> tuple[tuple[int, int], ...]:
+            return tuple((number, rng.choice((2, 3, 3))) for number in ids if rng.random() < 0.4)
+
+        owner, group, other, mask = rng.choices((1, 2, 3), (1, 1, 8), k=4)
+        found = acl.Acl(
+            owner=owner, group=group, other=other, mask=mask, users=entries(), groups=entries()
+        )
+        stored = rng.choice((b"", acl.encode_access(found)))
+        uid, gid = rng.choices(ids, k=2)
+        return SimpleNamespace(mode=DIR | found.bits, uid=uid, gid=gid, acl=stored)
+
+    outcomes = set()
+    for _ in range(300):
+        before, after = subject(), subject()
+        lost = [c for c in callers if access.permits(before, c, 3) > access.permits(after, c, 3)]
+        assert access.may_withdraw(before, after, 3) == bool(lost)
+        outcomes.add(bool(lost))
+    assert outcomes == {False, True}
+
+
+@pytest.mark.parametrize("is_long", [False, True])
+def test_a_change_of_a_long_acl_counts_as_a_withdrawal(*, is_long: bool) -> None:
+    users = tuple((uid, 7) for uid in range(2, access.COMPARED_IDS_MAX + is_long))
+    stored = acl.encode_access(acl.Acl(owner=7, group=7, other=7, mask=7, users=users))
+    before: Any = SimpleNamespace(mode=DIR | 0o777, uid=1, gid=1, acl=b"")
+    after: Any = SimpleNamespace(mode=DIR | 0o777, uid=1, gid=1, acl=stored)
+    assert access.may_withdraw(before, after, access.WRITE) == is_long
+    assert not access.may_withdraw(after, after, access.WRITE)

@@ -147,8 +147,10 @@ RECORDS = {
     "mark": (records.MARK.encode(records.Mark(1, 2, 3, 4), 0), "01000000009401020304"),
     "suspended": (records.SUSPENDED.encode(records.Suspended(b"\5\0"), 0), "010000000091c4020500"),
     "lost delegations": (
-        records.LOST_DELEGATIONS.encode(records.LostDelegations(((7, b"12345678"),)), 0),
-        "010000000091919207c4083132333435363738",
+        records.LOST_DELEGATIONS.encode(
+            records.LostDelegations((records.History(7, 3, b"12345678"),)), 0
+        ),
+        "01000000009191930703c4083132333435363738",
     ),
     "record changes": (
         commands.encode_batch(commands.Batch(5, (commands.RecordChanges(session=7, inos=(9,)),))),

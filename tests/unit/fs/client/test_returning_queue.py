@@ -1,4 +1,4 @@
-"""Tests that only a real conflict loses a queued operation whose delegation was revoked."""
+"""Tests that only a real conflict loses a queued operation whose lease was revoked."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ import trio
 
 from cfs.core import levels
 from cfs.core.errors import FsError
-from cfs.core.meta import commands, keys, lost_delegations
+from cfs.core.meta import acl, commands, keys, lost_delegations
 from cfs.fs.client.files import Files
+from tests.unit.fs.client.test_fsync_journal import Log
 from tests.unit.fs.client.world import World, run
 
-ANN, BOB = 1001, 1002
+ANN, BOB, EVE = 1001, 1002, 1003
 FILE = stat.S_IFREG | 0o644
 Change = Callable[[Files, int], Awaitable[object]]
 
@@ -54,6 +55,11 @@ async def fill(files: Files, work: int) -> None:
     await create(files, (await files.lookup(work, b"empty")).ino)
 
 
+def give_eve(bits: int) -> Change:
+    entries = acl.Acl(owner=7, group=7, other=7, mask=7, users=((EVE, bits),))
+    return lambda f, work: f.setxattr(work, acl.ACCESS, acl.to_xattr(entries))
+
+
 CHANGES: dict[str, Change] = {
     "create": create,
     "create as the owner": lambda f, work: create(f, work, uid=BOB),
@@ -72,6 +78,9 @@ CHANGES: dict[str, Change] = {
     "hide": lambda f, work: f.setattr(work, mode=0o773),
     "make sticky": lambda f, work: f.setattr(work, mode=0o1777),
     "chown": lambda f, work: f.setattr(work, uid=ANN),
+    "chgrp": lambda f, work: f.setattr(work, gid=ANN),
+    "grant": give_eve(7),
+    "deny": give_eve(5),
     "touch": lambda f, work: f.setattr(work, mtime_ns=5),
     "setxattr": lambda f, work: f.setxattr(work, b"user.a", b"1"),
     "set another xattr": lambda f, work: f.setxattr(work, b"user.b", b"1"),
@@ -86,6 +95,10 @@ UNRELATED = [
     ("rename", "rename another"),
     ("rename", "touch"),
     ("unlink", "unlink another"),
+    ("unlink", "chown"),
+    ("rename", "chgrp"),
+    ("rename", "grant"),
+    ("create", "grant"),
     ("rename the subdirectory", "fill it"),
     ("touch", "create another"),
     ("hide", "create another"),
@@ -98,7 +111,9 @@ CONFLICTS = [
     ("rename", "use the name"),
     ("rename", "unlink"),
     ("unlink", "make sticky"),
-    ("unlink", "chown"),
+    ("unlink", "deny"),
+    ("rename", "close"),
+    ("touch", "chown"),
     ("rmdir", "fill it"),
     ("rename the subdirectory", "move it and back"),
     ("close", "hide"),
@@ -200,6 +215,21 @@ def test_without_a_history_every_change_is_a_conflict(
     run(scenario, seeds=1, level=levels.LOST_DELEGATIONS - 1 if "level" in why else levels.newest())
 
 
+def test_a_history_ends_with_its_file() -> None:
+    async def scenario(world: World) -> None:
+        a, b, work = await clients(world)
+        ino = (await a.lookup(work, b"old")).ino
+        world.cut.add("a")
+        await a.unlink(work, b"old")
+        await b.getattr(ino)
+        assert world.shared.state.get(keys.lost_delegations(ino))
+        assert await is_stored(world, a)
+        await trio.sleep(10)
+        assert world.shared.state.get(keys.lost_delegations(ino)) is None
+
+    run(scenario, seeds=1)
+
+
 def test_a_history_ends_with_its_directory() -> None:
     async def scenario(world: World) -> None:
         a, b, work = await clients(world)
@@ -212,5 +242,88 @@ def test_a_history_ends_with_its_directory() -> None:
         assert not await is_stored(world, a)
         await trio.sleep(10)
         assert world.shared.state.get(keys.lost_delegations(empty)) is None
+
+    run(scenario, seeds=1)
+
+
+async def append(files: Files, ino: int, *lines: bytes) -> None:
+    fh = await files.open(ino, os.O_WRONLY)
+    for line in lines:
+        await files.write(fh, (await files.getattr(ino)).size, line)
+        await files.fsync(fh)
+    await files.release(fh)
+
+
+FILE_CHANGES: dict[str, Callable[[Files, int, int], Awaitable[object]]] = {
+    "read": lambda f, _work, _ino: f.read_file("/work/old"),
+    "write": lambda f, _work, ino: append(f, ino, b"!"),
+    "truncate": lambda f, _work, ino: f.setattr(ino, size=1),
+    "touch": lambda f, _work, ino: f.setattr(ino, mtime_ns=5),
+    "chmod": lambda f, _work, ino: f.setattr(ino, mode=0o600),
+    "setxattr": lambda f, _work, ino: f.setxattr(ino, b"user.a", b"1"),
+    "link": lambda f, work, ino: f.link(ino, work, f.client.name.encode()),
+    "rename": lambda f, work, _ino: f.rename(work, b"old", work, b"new"),
+    "replace": lambda f, work, _ino: f.rename(work, b"spare", work, b"old"),
+    "unlink": lambda f, work, _ino: f.unlink(work, b"old"),
+}
+FILE_UNRELATED = [
+    *((queued, "read") for queued in ("rename", "replace", "unlink", "link", "chmod", "touch")),
+    ("rename", "chmod"),
+    ("rename", "link"),
+    ("unlink", "link"),
+    ("chmod", "setxattr"),
+]
+FILE_CONFLICTS = [
+    *((queued, "write") for queued in ("rename", "replace", "unlink", "chmod")),
+    ("unlink", "truncate"),
+    ("rename", "touch"),
+    ("replace", "chmod"),
+    ("unlink", "setxattr"),
+    ("chmod", "chmod"),
+    ("chmod", "unlink"),
+    ("link", "link"),
+]
+
+
+@pytest.mark.parametrize(("queued", "rival"), FILE_UNRELATED + FILE_CONFLICTS)
+def test_a_replayed_journal_is_no_conflict_and_hides_none(queued: str, rival: str) -> None:
+    async def scenario(world: World) -> None:
+        a, b, work = await clients(world)
+        ino = (await a.lookup(work, b"old")).ino
+        log = Log(world, a, b, work)
+        await append(a, ino, b"1", b"2", b"3")
+        assert {record.number for record in log.records} == {0, 1}
+        world.cut.add("a")
+        for _ in range(3):  # the later requests carry versions that lack the replay too
+            await a.setxattr(ino, b"user.own", b"")
+        await FILE_CHANGES[queued](a, work, ino)
+        await create(a, work, b"after")
+        assert await b.read_file("/work/old") == b"123"
+        await FILE_CHANGES[rival](b, work, ino)
+        await b.sync()
+        world.lead(2)
+        is_unrelated = (queued, rival) in FILE_UNRELATED
+        assert await is_stored(world, a) == is_unrelated
+        assert (b"after" in await names(b)) == is_unrelated
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("rival", ["chmod", "link", "write", "truncate"])
+def test_only_a_change_of_its_data_conflicts_with_a_queued_commit(rival: str) -> None:
+    async def scenario(world: World) -> None:
+        a, b, work = await clients(world)
+        ino = (await a.lookup(work, b"old")).ino
+        fh = await a.open(ino, os.O_WRONLY)
+        await a.write(fh, 0, b"from a")
+        world.cut.add("a")
+        await a.release(fh)
+        await a.rename(work, b"spare", work, b"done")
+        await FILE_CHANGES[rival](b, work, ino)
+        await b.sync()
+        is_unrelated = rival in {"chmod", "link"}
+        assert await is_stored(world, a) == is_unrelated
+        assert (await b.read_file("/work/old") == b"from a") == is_unrelated
+        assert (b"done" in await names(b)) == is_unrelated
 
     run(scenario, seeds=1)

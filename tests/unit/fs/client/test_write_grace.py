@@ -267,7 +267,7 @@ def test_changes_behind_a_stored_commit_fail_only_if_another_client_changed_the_
         await trio.sleep(0.2)
         await a.rename(work, b"second", work, b"third")
         assert a.client.queue.length == 3
-        await (b.setattr(ino, mode=0o600) if is_changed else b.getattr(ino))
+        await (b.setattr(ino, mtime_ns=5) if is_changed else b.getattr(ino))
         world.cut.clear()
         with pytest.raises(FsError, match="were lost") if is_changed else nullcontext():
             await a.sync()
