@@ -26,7 +26,7 @@ from msgspec.structs import astuple, replace
 from cfs.core.errors import FsError
 from cfs.core.leases import leader as rules
 from cfs.core.leases.client import Action, ClientLease
-from cfs.core.leases.fate import Fate, Grant, State, Verdict
+from cfs.core.leases.fate import Fate, Grant, State, Tenure, Verdict
 from cfs.core.ledger import EARLIER, Entry, Ledger, Mode
 from cfs.core.meta import last_writer
 from cfs.core.meta.records import Holder, Inode
@@ -206,7 +206,8 @@ def _write(world: World) -> World:
         return after
     is_locked = world.lock == HELD
     locks = (FILE,) if is_locked and world.locked == FILE else ()
-    after = after.with_fate(lambda fate: fate.write(PROGRAM, locks))
+    tenure = Tenure(frozenset({world.locked} if is_locked and not world.inherits else ()))
+    after = after.with_fate(lambda fate: fate.write(PROGRAM, locks, tenure))
     write = Write(is_locked, is_exposed="lock" in world.notices)
     return replace(after, unsent=tuple(sorted({*after.unsent, write})))
 
@@ -318,11 +319,7 @@ def _granted(world: World, token: int, version: int, own_since: int) -> World:
 
 
 def _discard(world: World) -> World:
-    # A program stands for its locks, so even its writes after an unlock may count as locked.
-    is_needed = any(
-        w.is_outdated or (w.is_exposed and (w.is_locked or not world.inherits))
-        for w in world.writes
-    )
+    is_needed = any(w.is_outdated or (w.is_exposed and w.is_locked) for w in world.writes)
     _require(is_needed, "data is discarded without a rival")
     world, _ = world.with_ledger(lambda ledger: ledger.lost(FILE, EARLIER))
     return replace(world.with_fate(Fate.clean), sent=(), unsent=(), has_unreported_loss=True)
@@ -358,7 +355,8 @@ def _lose_lock(world: World) -> World:
     world = world.with_fate(lambda fate: fate.locks_lost(world.locked))
     world = world.with_fate(lambda fate: fate.locks_ended(world.locked, _holders(world)))
     if world.lock == HELD and not world.inherits:
-        world = world.with_ledger(stop)[0].with_fate(lambda fate: fate.program_stopped(PROGRAM))
+        world = world.with_ledger(stop)[0]
+        world = world.with_fate(lambda fate: fate.holder_stopped(PROGRAM, world.locked))
     world = replace(world, lock=NONE)
     return world.without_lease() if world.verdict is Verdict.DISCARD else world
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cfs.core.leases.fate import Fate, State, Verdict
+from cfs.core.leases.fate import Fate, State, Tenure, Verdict
 from cfs.core.meta import last_writer
 from tests.model.fate_world import FILE, OTHER_FILE, World, explore
 from tests.model.lease_world import Violation
@@ -39,7 +39,12 @@ def _granted_with(**facts: Any) -> Any:
 
 
 def _without_locks(write: Any) -> Any:
-    return lambda fate, program, _locks: write(fate, program)
+    return lambda fate, program, *_locks: write(fate, program)
+
+
+def _always_locked(write: Any) -> Any:
+    tenure = Tenure(frozenset({OTHER_FILE}))
+    return lambda fate, program, locks, _tenure: write(fate, program, locks, tenure)
 
 
 def _ignore(*_arguments: Any) -> None:
@@ -59,6 +64,8 @@ APPEARS, OVERWRITES, NEEDLESS = "appears under", "overwrites", "without a rival"
 MISTAKES = {
     "a released lock": (Fate, "locks_ended", _ignore, "on the file", APPEARS),
     "the locks of a write": (Fate, "write", _without_locks(Fate.write), "inherited", APPEARS),
+    "the writer's locks": (Fate, "write", _without_locks(Fate.write), "in another shard", APPEARS),
+    "an unlock": (Fate, "write", _always_locked(Fate.write), "in another shard", NEEDLESS),
     "the locks of a flush": (Fate, "send", _forgets_sent_locks, "inherited", APPEARS),
     "the locks of later data": (Fate, "stored", _forgets_all, "inherited", APPEARS),
     "another shard": (

@@ -45,6 +45,7 @@ from cfs.fs.client.client import Client
 from cfs.fs.client.files import Files
 from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.leases import lock_table
+from cfs.fs.client.leases.locked_changes import LockedChanges
 from cfs.fs.client.leases.recall import Recalls as ClientRecalls
 from cfs.fs.client.leases.states import Leases as ClientLeases
 from cfs.fs.client.loans import Loan
@@ -697,6 +698,15 @@ def double_lock() -> None:
 )
 def loser_not_fenced() -> None:
     Programs.fence = lambda *_: None  # type: ignore[method-assign]
+
+
+@bug(
+    "queued operations do not wait for the shard of their lock",
+    script="directed.a_finished_job_returns_to_one_shard_first",
+    finds="appears under another's lock",
+)
+def lock_shard_not_awaited() -> None:
+    LockedChanges._shards_of = lambda *_: set()  # type: ignore[method-assign]
 
 
 # --- data on storage nodes

@@ -41,6 +41,7 @@ SHAPES = {
     "a_sync_fails_before_a_power_loss": {"metas": 1},
     "a_name_is_removed_during_its_rename": {"shards": 2},
     "a_directory_is_moved_into_itself": {"shards": 2},
+    "a_finished_job_returns_to_one_shard_first": {"shards": 2},
 }
 """How the clusters of some scripts differ from three metadata nodes with one shard."""
 
@@ -354,6 +355,39 @@ async def a_client_returns_with_a_queued_lock_file(scene: Scene) -> None:
         scene.cluster.network.break_connections(silent.machine.name, reset=True, part=False)
     outcome = await scene.outcome(silent.mknod(ROOT_INO, b"result", FILE))
     assert outcome == "EIO", "a program goes on without its lock"
+
+
+async def a_finished_job_returns_to_one_shard_first(scene: Scene) -> None:
+    """Its queued operations must wait for the shard of its lock, which has a new holder."""
+    await scene.configure(lock_grace_s=0.0)
+    silent, rival = await scene.mount(), await scene.mount()
+    work, locks = await _directory_in_each_shard(silent)
+    programs.CURRENT.set(1)
+    fh, ino = await _create(silent, b"lock", locks)
+    await _flock(silent, ino, fh)
+    await silent.list_directory(f"/{name_in(0, 2, b'top').decode()}")
+    await silent.mknod(work, b"first", FILE)
+    await silent.sync()
+    session, is_back = silent.client.session, trio.Event()
+    send_opening = session._send_opening
+
+    async def delayed(request: meta.OpenSession, deadline: float) -> Any:
+        if request.shard:
+            await is_back.wait()
+        return await send_opening(request, deadline)
+
+    with mock.patch.object(session, "_send_opening", delayed):
+        with scene.cut_off(silent.machine):
+            await silent.mknod(work, b"claim", FILE)
+            scene.begin(silent.release(fh))
+            await _flock(rival, ino, await rival.open(ino, os.O_RDWR), wait=True)
+            assert await scene.outcome(rival.lookup(work, b"claim")) == "ENOENT"
+            scene.cluster.network.break_connections(silent.machine.name, reset=True, part=False)
+        await until(lambda: session.trusted(0))
+        await trio.sleep(SETTLE_S)
+        is_back.set()
+    assert await scene.outcome(silent.sync()) == "EIO", "a name appears under another's lock"
+    assert await scene.outcome(rival.lookup(work, b"claim")) == "ENOENT"
 
 
 async def a_silent_gateway_has_granted_a_lock_itself(scene: Scene) -> None:

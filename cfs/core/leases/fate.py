@@ -12,9 +12,9 @@ unbroken lease therefore counts as written before any later holder of a lock has
 loss of the lease, the data is stored only if no other session has changed the file, and none can
 have taken one of its locks.
 
-The data knows its locks in two ways: by the locked files that covered the writes, and by the
-programs that wrote it, which stand for all their exclusive locks and lock files. An event has the
-same effect whether it comes before or after the loss of the lease.
+The data knows the locked files that covered the writes, and the `Tenure` of each writing program:
+its exclusive locks at that moment, and the changes of names that it had made, which may be lock
+files. An event has the same effect whether it comes before or after the loss of the lease.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ import msgspec
 
 WRITERS_MAX = 256
 """The most programs that are remembered for a file that never becomes clean."""
+ANY_FILE = 0
+"""Stands for all the files that a program locks, if they are too many to list."""
 
 
 class State(enum.IntEnum):
@@ -61,6 +63,23 @@ class Grant(NamedTuple):
     """Whether the client would know by now if it had lost one of the data's locks."""
 
 
+class Tenure(NamedTuple):
+    """The locks on which a program may rely when it makes a change."""
+
+    files: frozenset[int] = frozenset()
+    """The files on which it holds an exclusive lock."""
+    changes: int = 0
+    """The number of the client's latest change of metadata."""
+
+
+NO_TENURE = Tenure()
+
+
+def includes(files: Collection[int], ino: int, *, is_holder: bool) -> bool:
+    """Return whether a tenure's files include one, given whether its program has locked that."""
+    return ino in files or (is_holder and ANY_FILE in files)
+
+
 class Fate(msgspec.Struct, gc=False):
     """The state of one file's uncommitted data. Only its own methods change it.
 
@@ -71,6 +90,11 @@ class Fate(msgspec.Struct, gc=False):
     unsent: State = State.CLEAN
     sent_locks: frozenset[int] = frozenset()
     unsent_locks: frozenset[int] = frozenset()
+    sent_held: frozenset[int] = frozenset()
+    unsent_held: frozenset[int] = frozenset()
+    """The `Tenure.files` of the writes."""
+    changes: int = 0
+    """The `Tenure.changes` of the last write."""
     writers: tuple[int | None, ...] = ()
     """The programs that have written since the file was clean; None stands for a gateway."""
 
@@ -85,33 +109,47 @@ class Fate(msgspec.Struct, gc=False):
         return self.sent_locks | self.unsent_locks
 
     def is_under(self, ino: int, holders: Collection[int | None] = ()) -> bool:
-        """Return whether a lock on a file covered the data, or one of its `holders` wrote it."""
-        return ino in self.locks or any(w is not None and w in holders for w in self.writers)
+        """Return whether data was written under a lock on a file, which the `holders` have had."""
+        return any(self._under(ino, holders))
+
+    def _under(self, ino: int, holders: Collection[int | None]) -> tuple[bool, bool]:
+        """Answer `is_under` for the sent data and for the unsent data."""
+        wrote = any(writer is not None and writer in holders for writer in self.writers)
+        return (
+            ino in self.sent_locks or includes(self.sent_held, ino, is_holder=wrote),
+            ino in self.unsent_locks or includes(self.unsent_held, ino, is_holder=wrote),
+        )
 
     # --- the data
 
-    def write(self, program: int | None, locks: Collection[int] = ()) -> None:
+    def write(
+        self, program: int | None, locks: Collection[int] = (), tenure: Tenure = NO_TENURE
+    ) -> None:
         """Note a write under the WRITE lease, and the locked files that cover it."""
         self.unsent = self.unsent or State.GUARDED
         if program not in self.writers:
             self.writers = (*self.writers[-WRITERS_MAX:], program)
         if locks and not self.unsent_locks.issuperset(locks):
             self.unsent_locks = self.unsent_locks.union(locks)
+        held, self.changes = tenure
+        if not held <= self.unsent_held:
+            self.unsent_held |= held
 
     def send(self) -> None:
         """Note that a flush has taken all the data. After a refusal it stays `sent`."""
         self.sent, self.sent_locks = self.state, self.locks
         self.unsent, self.unsent_locks = State.CLEAN, frozenset()
+        self.sent_held, self.unsent_held = self.sent_held | self.unsent_held, frozenset()
 
     def stored(self) -> None:
         """Note that the shard has the sent data."""
-        self.sent, self.sent_locks = State.CLEAN, frozenset()
+        self.sent, self.sent_locks, self.sent_held = State.CLEAN, frozenset(), frozenset()
 
     def clean(self) -> None:
         """Note that all the data is stored or discarded."""
         self.send()
         self.stored()
-        self.writers = ()
+        self.writers, self.changes = (), 0
 
     # --- its locks
 
@@ -121,13 +159,18 @@ class Fate(msgspec.Struct, gc=False):
 
     def locks_ended(self, ino: int, holders: Collection[int | None]) -> None:
         """Note that other clients may lock a file, on which the `holders` had locks."""
-        wrote = any(writer is not None and writer in holders for writer in self.writers)
-        sent, unsent = wrote or ino in self.sent_locks, wrote or ino in self.unsent_locks
+        sent, unsent = self._under(ino, holders)
         self._reach(State.UNLOCKED, sent=sent, unsent=unsent)
 
-    def program_stopped(self, program: int) -> None:
-        """Note that a program has lost an exclusive lock or a name."""
+    def holder_stopped(self, program: int, ino: int) -> None:
+        """Note that a program has lost an exclusive lock on a file while it held it."""
         if program in self.writers:
+            sent, unsent = self._under(ino, (program,))
+            self._reach(State.FORFEITED, sent=sent, unsent=unsent)
+
+    def program_stopped(self, program: int, change: int) -> None:
+        """Note that a program has lost the change of a name that has a given number."""
+        if program in self.writers and self.changes >= change:
             self._reach(State.FORFEITED)
 
     def handle_fenced(self) -> None:

@@ -183,14 +183,14 @@ class Bursts:
         """Bring the file and its journal to the state that serving in Python would have left."""
         client, file = self._client, handle.file
         for run in outcome.durable:
-            handle.note_write()
+            handle.note_write(client.programs)
             client.writeback.wrote(file, file.write(run["offset"], run["data"], run["time_ns"]))
             journal.count_durable(len(run["data"]))
         if outcome.durable:  # the first record covers the data that was dirty before
             client.buffer.add(file.flush_more())
         client.writeback.native_records += len(outcome.durable)
         if rest := outcome.pending:
-            handle.note_write()
+            handle.note_write(client.programs)
             client.writeback.wrote(file, file.write(rest["offset"], rest["data"], rest["time_ns"]))
         if outcome.in_doubt:  # some replicas may have the record, so its number is used up
             client.buffer.add(file.flush_more())

@@ -56,7 +56,7 @@ from cfs.fs.client.leases.states import Leases
 from cfs.fs.client.leases.turns import Turns
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.ports import Fetches, Kernel, MapView, Uploads
-from cfs.fs.client.programs import Programs
+from cfs.fs.client.programs import Cause, Programs
 from cfs.fs.client.receive_buffer import ReceiveBuffer
 from cfs.fs.client.recovery_log import RecoveryLog
 from cfs.fs.client.shards.lane import PendingOp
@@ -390,6 +390,7 @@ class Client:
             if self.is_open(ino):
                 self.nursery.start_soon(self._pin_again, ino)
         gone = set(inos)
+        self.locks.changes.leases_lost(shard, gone)
 
         def refusal(waiting: PendingOp) -> FsError | None:
             is_unsafe = resizes(waiting.op) and waiting.op.ino in gone
@@ -442,6 +443,7 @@ class Client:
             if file.inode.shard == shard:
                 file.pinned = False
         self.locks.expired(shard)
+        self.locks.changes.leases_lost(shard)
         self.delegations.kept.clear()
         self.session.data_lane_of(shard).cancel(self._needs_lost_lease)
         for callback in self.on_expired:
@@ -464,10 +466,13 @@ class Client:
             return FsError(errno.EIO, f"inode {op.ino}: its locks were lost")
         return None
 
-    def _program_fenced(self, program: int) -> None:
+    def _program_fenced(self, program: int, cause: Cause) -> None:
         """Keep a fenced program's unstored changes from overtaking those of the next holder."""
-        self._tell_fates(lambda fate: fate.program_stopped(program))
-        self.session.cancel_program(program)
+        if cause.locked:
+            self._tell_fates(lambda fate: fate.holder_stopped(program, cause.locked))
+        else:
+            self._tell_fates(lambda fate: fate.program_stopped(program, cause.change))
+        self.session.cancel_program(program, cause.locked)
 
     def _tell_fates(self, event: Callable[[Fate], None]) -> None:
         """Pass the loss of a lock to all uncommitted data.

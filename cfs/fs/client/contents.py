@@ -386,7 +386,7 @@ class Contents:
             return False
         count = len(pages) if self.pages_extend else min(len(pages), file.size - offset)
         if count > 0:
-            handle.note_write()
+            handle.note_write(client.programs)
             change = file.write(offset, _first(pages, count), client.clock.time_ns())
             client.writeback.wrote(file, change)
         return True
@@ -504,7 +504,7 @@ class Contents:
         client = self.client
         if landing is not None:
             data = landing.keep(count) or data
-        handle.note_write()
+        handle.note_write(client.programs)
         client.volume_rates.wrote(file.volume, count)
         is_resent = placed and self.pages_are_resent and self._locks.holds_locks(file.ino)
         change = file.write(offset, data, client.clock.time_ns())

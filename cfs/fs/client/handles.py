@@ -55,15 +55,15 @@ class Handle(msgspec.Struct):
         """Whether the flags of the open suit a shared, writable mapping."""
         return self.flags & os.O_ACCMODE == os.O_RDWR
 
-    def note_write(self) -> None:
+    def note_write(self, programs: Programs) -> None:
         """Record the writing program and its locks in the file's `Fate`."""
         file = self.file
-        locks = (self.database,) if self.database else ()
+        locks: tuple[int, ...] = (self.database,) if self.database else ()
         for record in file.inode.locks.values() if file.inode.locks else ():
             if record.covers(self.fh, self.program):
-                file.fate.write(self.program, (file.ino, *locks))
-                return
-        file.fate.write(self.program, locks)
+                locks = (file.ino, *locks)
+                break
+        file.fate.write(self.program, locks, programs.tenure(self.program))
 
     def check_fence(self) -> None:
         """Raise EIO if this handle has lost a lock."""

@@ -65,7 +65,7 @@ class Intakes:
         client, file, buffer = self._client, handle.file, self._client.receive_buffer
         data = buffer.keep(count) or bytes(buffer.rest[:count])
         written_ns = client.clock.time_ns() - round((boot_time_s() - last_s) * 1e9)
-        handle.note_write()
+        handle.note_write(client.programs)
         client.writeback.wrote(file, file.write(start, data, max(written_ns, file.written_ns)))
         client.writeback.native_bytes += count
 

@@ -43,6 +43,7 @@ from cfs.fs.client.handles import Handles
 from cfs.fs.client.inodes.owner_locks import Owner, OwnerLocks
 from cfs.fs.client.leases.lock_table import names_no_program, restoring
 from cfs.fs.client.numbers import SNAPSHOT_BIT
+from cfs.fs.client.programs import Cause
 from cfs.net.log import LOG
 from cfs.net.tasks import try_start
 
@@ -342,9 +343,10 @@ class Locking:
         pids = () if flock else {held.pid for held in record.ranges}
         self._handles.fence_owner(ino, record.fhs, pids)
         if record.is_exclusive:
+            cause = Cause(locked=ino if record.program else 0)  # else no change has recorded it
             for fh in self._handles.files.keys() & record.fhs:
                 if (program := record.program or self._handles.files[fh].program) is not None:
-                    self.client.programs.fence(program, fh)
+                    self.client.programs.fence(program, cause, fh)
         file = self.client.inodes.file(ino)
         if file is not None and file.fate.state is State.FORFEITED:
             self.fence_database(ino)  # the locks on its other files may be in another shard
@@ -551,5 +553,6 @@ class Locking:
             named = bool(record.fhs)
             record.fhs = {fh for fh in record.fhs if fh in self._handles.files}
             if (record.ranges or record.unsure) and not record.fhs and (named or not is_open):
+                record.is_orphaned = True
                 left.append(key)
         return left

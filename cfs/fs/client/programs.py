@@ -16,9 +16,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from contextvars import ContextVar
+from typing import NamedTuple, Protocol
 
 from cfs.core import levels
 from cfs.core.api import meta
+from cfs.core.ids import Ino, shard_of
+from cfs.core.leases.fate import ANY_FILE, Tenure
 from cfs.core.ledger import NO_HANDLE, Ledger
 from cfs.net.log import LOG
 
@@ -30,13 +33,36 @@ CLAIMS = (meta.Create, meta.Link, meta.Rename, meta.Unlink, meta.Rmdir)
 """The operations that only one of several competing programs can complete."""
 CHANGES = (*CLAIMS, meta.SetAttr, meta.SetXattr, meta.RemoveXattr, meta.Protect, meta.CopyRange)
 """The operations that a fenced program may not send. Its writes are refused when they are made."""
+RECORDS_MAX = 32
+"""The most lock records that a change visits. With more, it counts as made under all of them."""
+_NO_FILES: frozenset[int] = frozenset()
+_ALL_FILES = frozenset({ANY_FILE})
+
+
+class Cause(NamedTuple):
+    """The loss for which a program is fenced. Without one, none of its changes is stored."""
+
+    locked: int = 0
+    """The file whose exclusive lock it has lost."""
+    change: int = 0
+    """Otherwise, the number of the change of a name that it has lost."""
+
+
+UNKNOWN_CAUSE = Cause()
+
+
+class LockRecord(Protocol):
+    """The interface of `OwnerLocks` for a program's `Tenure`."""
+
+    @property
+    def protects_program(self) -> bool: ...
 
 
 class Programs:
     """The programs of one client that hold locks or are fenced."""
 
     def __init__(
-        self, ledger: Ledger, level: Callable[[], int], on_fenced: Callable[[int], None]
+        self, ledger: Ledger, level: Callable[[], int], on_fenced: Callable[[int, Cause], None]
     ) -> None:
         self._level = level
         self._on_fenced = on_fenced
@@ -46,6 +72,10 @@ class Programs:
         self.fenced, self.check, self.refusal = ledger.stopped, ledger.check_program, ledger.refusal
         self.lock_shards: dict[Program, Counter[int]] = {}
         """How many lock records each program has in each shard."""
+        self._records: dict[Program, dict[LockRecord, int]] = {}
+        """Those records, with their files."""
+        self.changes = 0
+        """The number of the latest of the `CHANGES`."""
 
     @property
     def are_fenceable(self) -> bool:
@@ -56,23 +86,35 @@ class Programs:
         """Return the program on whose behalf the running task works."""
         return CURRENT.get(self.default)
 
-    def fence(self, program: int, fh: int = NO_HANDLE) -> None:
+    def tenure(self, program: Program) -> Tenure:
+        """Return the locks on which a program's change may rely now."""
+        records = self._records.get(program)
+        if records is None:
+            return Tenure(_NO_FILES, self.changes)
+        if len(records) > RECORDS_MAX:
+            return Tenure(_ALL_FILES, self.changes)
+        files = frozenset(ino for record, ino in records.items() if record.protects_program)
+        return Tenure(files, self.changes)
+
+    def fence(self, program: int, cause: Cause = UNKNOWN_CAUSE, fh: int = NO_HANDLE) -> None:
         """Refuse a program's changes until the handle `fh` is closed, or the program has ended."""
         if self.are_fenceable and self._ledger.stop(program, fh):
             LOG.error("program_fenced", process_session=program, error=str(self.refusal(program)))
-            self._on_fenced(program)
+            self._on_fenced(program, cause)
 
-    def locked(self, program: Program, shard: int) -> None:
+    def locked(self, program: Program, ino: int, record: LockRecord) -> None:
         """Count a new lock record of a program."""
         if program is not None:
-            self.lock_shards.setdefault(program, Counter())[shard] += 1
+            self.lock_shards.setdefault(program, Counter())[shard_of(Ino(ino))] += 1
+            self._records.setdefault(program, {})[record] = ino
 
-    def unlocked(self, program: Program, shard: int) -> None:
+    def unlocked(self, program: Program, record: LockRecord) -> None:
         """Undo one `locked`."""
         if program is not None:
+            shard = shard_of(Ino(self._records[program].pop(record)))
             counts = self.lock_shards[program]
             counts[shard] -= 1
             if not counts[shard]:
                 del counts[shard]
             if not counts:
-                del self.lock_shards[program]
+                del self.lock_shards[program], self._records[program]

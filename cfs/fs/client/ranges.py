@@ -151,7 +151,7 @@ class Ranges:
             offset = max(offset, file.size)
         if offset < stop:
             now = client.clock.time_ns()
-            handle.note_write()
+            handle.note_write(client.programs)
             client.writeback.wrote(file, file.punch(offset, stop - offset, now))
         return True
 

@@ -151,8 +151,13 @@ class Ordering:
             self._writeback.flush_soon(files)
 
     def still_writing(self, programs: set[Program]) -> set[Program]:
-        """Return those of the programs that have dirty data."""
-        return programs & {w for file in self._ownership.unclean for w in file.writers}
+        """Return those of the programs that have dirty data or queued operations."""
+        writers = {w for file in self._ownership.unclean for w in file.writers}
+        return programs & (writers | self._queue.newest_of.keys())
+
+    def has_queued(self, programs: set[Program]) -> bool:
+        """Return whether one of the programs has queued operations."""
+        return not programs.isdisjoint(self._queue.newest_of)
 
     def _is_contended(self, ino: int) -> bool:
         """Return whether a locked file's lease is about to be recalled, which flushes it.

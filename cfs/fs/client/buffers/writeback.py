@@ -36,7 +36,7 @@ from cfs.core.errors import (
     NoSpace,
     Refused,
 )
-from cfs.core.leases.fate import Verdict
+from cfs.core.leases.fate import Tenure, Verdict
 from cfs.core.meta.extents import end_of
 from cfs.fs.client.buffers.buffer import Buffer
 from cfs.fs.client.buffers.dirty import RUN_COST, Dirty
@@ -389,7 +389,7 @@ class Writeback:
                 on_reply(waiting)
 
         waiting = lane.enqueue(commit, chained=chained, lazy=lazy, on_reply=replied)
-        waiting.writers = file.writers
+        waiting.writers, waiting.tenure = file.writers, Tenure(changes=file.fate.changes)
         attr = file.inode.attr
         if chained and attr is not None and self._router.level() >= levels.SILENT_SESSIONS:
             waiting.reclaim = Reclaim(attr.version, partial(self._has_kept_locks, file))

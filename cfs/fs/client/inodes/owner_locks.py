@@ -13,7 +13,7 @@ Owner = tuple[bool, int]
 class OwnerLocks:
     """The locks that one owner holds on one file."""
 
-    __slots__ = ("busy", "fhs", "program", "ranges", "reported", "synced", "unsure")
+    __slots__ = ("busy", "fhs", "is_orphaned", "program", "ranges", "reported", "synced", "unsure")
 
     def __init__(self, program: Program) -> None:
         self.program = program
@@ -22,6 +22,8 @@ class OwnerLocks:
         """The locked ranges that the shard will record once queued operations are applied."""
         self.fhs: set[int] = set()
         """The handles through which the locks were taken, if the gateway supplied them."""
+        self.is_orphaned = False
+        """Whether all of them are closed, so that the locks only await their release."""
         self.busy = 0
         """Number of lock requests in flight."""
         self.synced: int | None = None
@@ -37,11 +39,15 @@ class OwnerLocks:
         """Whether the owner holds a write lock."""
         return any(held.kind == LockKind.WRITE for held in self.ranges)
 
+    @property
+    def protects_program(self) -> bool:
+        """Whether the program's changes of any file may rely on these locks."""
+        return not self.is_orphaned and self.is_exclusive
+
     def covers(self, fh: int, program: Program) -> bool:
         """Return whether a program's write to the locked file may rely on these locks.
 
         Any writer may have inherited an exclusive lock.
         """
-        return bool(self.ranges) and (
-            fh in self.fhs or program == self.program or self.is_exclusive
-        )
+        is_held = bool(self.ranges) and not self.is_orphaned
+        return is_held and (fh in self.fhs or program == self.program or self.is_exclusive)

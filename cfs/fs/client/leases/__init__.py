@@ -21,4 +21,5 @@ queue             sends locally applied operations to the shards, in order
 queue_journal     makes queued operations durable at fsync, without a commit
 in_flight         hides cached state that in-flight mutations may have changed
 lock_table        application locks, and local locking
+locked_changes    fails the queued operations whose released lock has passed to another client
 """

@@ -45,6 +45,7 @@ from cfs.fs.client.buffers.ordering import Ordering
 from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.inodes.owner_locks import Owner, OwnerLocks
 from cfs.fs.client.leases.backoff import in_backoff, start_backoff
+from cfs.fs.client.leases.locked_changes import LockedChanges
 from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.programs import Program, Programs
@@ -68,7 +69,7 @@ CLAIM_S = 1.0
 BLANKET_IDLE_S = 0.25
 """A blanket lock is released after one to two such periods without a change of the file's locks."""
 HOLDERS_MAX = 256
-"""The number of programs at which a blanket lock forgets those that have no dirty data."""
+"""The number of programs at which a blanket lock forgets those that have no unstored changes."""
 
 
 class _Blanket:
@@ -105,6 +106,7 @@ class LockTable:
         tell_fates: Callable[[Callable[[Fate], None]], None],
     ) -> None:
         self._tell_fates = tell_fates
+        self.changes = LockedChanges(session)
         self._ordering = ordering
         self._programs = programs
         self.expiries: Counter[int] = Counter()
@@ -138,7 +140,8 @@ class LockTable:
         if record is None:
             program = self._programs.current() if program is None else program
             record = inode.locks[key] = OwnerLocks(program)
-            self._programs.locked(record.program, inode.shard)
+            self._programs.locked(record.program, ino, record)
+        record.is_orphaned = False
         return record
 
     def of(self, ino: int) -> dict[Owner, OwnerLocks]:
@@ -185,7 +188,7 @@ class LockTable:
         inode = self._inodes.get(ino)
         if inode is not None and inode.locks is not None and inode.locks.get(key) is record:
             del inode.locks[key]
-            self._programs.unlocked(record.program, inode.shard)
+            self._programs.unlocked(record.program, record)
             if not inode.locks:
                 inode.locks = None
                 inode.refs -= 1
@@ -540,8 +543,9 @@ class LockTable:
         blanket = self._blankets.get(ino)
         if blanket is not None and blanket.granted:
             unclean = self._ownership.unclean
-            if not any(file.fate.is_under(ino, blanket.writers) for file in unclean):
-                self._hand_back(ino)  # otherwise `_end_when_idle` stores that data first
+            has_data = any(file.fate.is_under(ino, blanket.writers) for file in unclean)
+            if not has_data and not self._ordering.has_queued(blanket.writers):
+                self._hand_back(ino)  # otherwise `_end_when_idle` stores those changes first
         elif any(record.reported != record.ranges for record in self.of(ino).values()):
             self._give_up(ino)  # they were granted below level 6
 
@@ -561,11 +565,12 @@ class LockTable:
             fate.locks_ended(ino, writers)  # a program that has finished is not stopped
 
         self._tell_fates(tell)
+        self.changes.locks_lost(ino, writers)
         if any(record.ranges for record in owned.values()):
             LOG.error("locks_lost", ino=ino)
             self._ownership.losses.note_locks(ino)
         for key, record in list(owned.items()):
-            if record.ranges:
+            if record.ranges and not record.is_orphaned:
                 self.on_lost(ino, key, record)
             record.ranges = ()
             self.tidy(ino, key, record)

@@ -11,6 +11,9 @@ A crash leaves a prefix of this order:
 * a synchronous operation (`synchronous`) waits for the whole queue, and while it is in flight no
   operation on the same inodes is queued.
 
+An operation that was made under a lock can be lost with that lock (`locked_changes`), and takes all
+later ones with it. A program that has released the lock therefore queues nothing behind it.
+
 So the queue serves one shard at a time. Callers that it cannot take wait in order of arrival, and
 while one waits, the present shard keeps the queue only for the rest of its turn.
 
@@ -49,7 +52,7 @@ from cfs.core.meta.operations import OPERATIONS
 from cfs.fs.client.inodes.inode import Inode, Inodes
 from cfs.fs.client.leases.in_flight import InFlight, Touched
 from cfs.fs.client.limits import Limits
-from cfs.fs.client.programs import CLAIMS, Program, Programs
+from cfs.fs.client.programs import CLAIMS, Cause, Program, Programs
 from cfs.fs.client.recovery_log import RecoveryLog
 from cfs.fs.client.shards.backlog import Backlog
 from cfs.fs.client.shards.dependencies import describe
@@ -113,7 +116,7 @@ class Queue:
 
     def admits(self, lane: Lane, inos: Iterable[int]) -> bool:
         """Return whether an asynchronous metadata change to these inodes may be queued now."""
-        if self._is_full() or not self._pacer.admits_operation():
+        if self._is_full() or not self._pacer.admits_operation() or self._left_under_lock():
             return False
         if lane is not self._lane:
             if self.length or self._line.locked():
@@ -130,6 +133,7 @@ class Queue:
         if self._pacer.is_limited:
             await self._pacer.wait_operation()
             deadline = self._pacer.extend(deadline, self._limits.timeout_s)
+        await self.wait_for(self._left_under_lock(), deadline)
         with trio.move_on_at(deadline):
             async with self._line:
                 while self.length and (self._is_full() or lane is not self._lane):
@@ -137,6 +141,14 @@ class Queue:
                 self._begin_turn(lane)
             return
         raise DeadlineExceeded("timed out waiting for earlier queued operations")
+
+    def _left_under_lock(self) -> PendingOp | None:
+        """Return the caller's last queued operation, if it has released one of its locks since."""
+        program = self.programs.current()
+        last = self.newest_of.get(program)
+        if last is None or not last.tenure.files:
+            return None
+        return None if last.tenure.files <= self.programs.tenure(program).files else last
 
     def _is_full(self) -> bool:
         return self.length >= self._limits.queue_ops or not self.backlog.admits(self._bytes)
@@ -232,7 +244,7 @@ class Queue:
             error=str(failure),
         )
         if waiting.unleased and waiting.program is not None and isinstance(op, CLAIMS):
-            self.programs.fence(waiting.program)
+            self.programs.fence(waiting.program, Cause(change=waiting.tenure.changes))
         error = FsError(errno.EIO, f"{type(op).__name__} was lost: {failure}")
         for ino in dict.fromkeys((*waiting.inos, *about)):
             inode = self._inodes[ino]

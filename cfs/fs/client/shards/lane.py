@@ -33,8 +33,8 @@ from __future__ import annotations
 
 import errno
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from itertools import chain, islice
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from itertools import chain, dropwhile, islice
 from typing import Any, NamedTuple, Protocol
 
 import trio
@@ -52,6 +52,7 @@ from cfs.core.errors import (
     Unavailable,
     from_wire,
 )
+from cfs.core.leases.fate import NO_TENURE, includes
 from cfs.core.meta.operations import OPERATIONS
 from cfs.core.meta.sessions import SKIPPED
 from cfs.fs.client.limits import Limits
@@ -144,11 +145,14 @@ class PendingOp:
     __slots__ = (
         "abandoned",
         "at",
+        "before_send",
         "chained",
         "done",
         "error",
         "inos",
         "is_durable",
+        "is_exposed",
+        "is_unlocked",
         "log_key",
         "on_reply",
         "op",
@@ -157,6 +161,7 @@ class PendingOp:
         "result",
         "size",
         "tentative",
+        "tenure",
         "unleased",
         "versions",
         "withdrawn",
@@ -173,6 +178,11 @@ class PendingOp:
         self.on_reply = on_reply
         self.program: Program = None
         """The program whose change this is; None for commits, leases and locks."""
+        self.tenure = NO_TENURE
+        """That program's locks when it made the change, and the number of the change.
+
+        A commit has the number of the last change before its data was written.
+        """
         self.writers: tuple[Program, ...] = ()
         """For a commit, the programs that wrote its data."""
         self.inos: tuple[int, ...] = ()
@@ -191,6 +201,12 @@ class PendingOp:
         """Whether the metadata operation was removed from the send queue before it was sent."""
         self.unleased = False
         """Whether the client lost WRITE leases in the shard while the operation was pending."""
+        self.is_exposed = False
+        """Whether the lease on one of its own inodes was among them; see `locked_changes`."""
+        self.is_unlocked = False
+        """Whether the client has lost a lock of the `tenure`."""
+        self.before_send: Callable[[], Awaitable[None]] | None = None
+        """Waits until it is known whether the operation must be cancelled."""
         self.is_durable = False
         """Whether the shard's replicas have the operation in a journal."""
         self.at = 0
@@ -219,6 +235,15 @@ class PendingOp:
         if self.error is not None or self.result is None or self.result.error is None:
             return self.error
         return from_wire(self.result.error)
+
+    def is_under(self, ino: int, holders: Collection[Program]) -> bool:
+        """Return whether the change was made under a lock on a file, which `holders` have had."""
+        return includes(self.tenure.files, ino, is_holder=self.program in holders)
+
+    def was_written_before(self, other: PendingOp) -> bool:
+        """Return whether this is the commit of data that is older than another queued change."""
+        is_comparable = isinstance(self.op, meta.Commit) and isinstance(other.op, CHANGES)
+        return is_comparable and self.tenure.changes < other.tenure.changes
 
     def needs(self, failed: PendingOp) -> bool:
         """Return whether this operation must not run after an earlier one that has failed."""
@@ -288,6 +313,8 @@ class Lane:
         waiting.tentative, waiting.inos, waiting.versions = tentative, inos, versions
         if isinstance(op, CHANGES):
             program = waiting.program = self._programs.current()
+            self._programs.changes += 1
+            waiting.tenure = self._programs.tenure(program)
             if program is not None and program in self._programs.fenced:
                 waiting.error = self._programs.refusal(program)
         if (inos or isinstance(op, meta.Commit)) and self._log.is_enabled:
@@ -367,13 +394,16 @@ class Lane:
         self._mark_failed(refusal)
         self._interrupt()
 
-    def cancel_program(self, program: int, *, interrupts: bool) -> None:
+    def cancel_program(self, program: int, locked: int, *, interrupts: bool) -> None:
         """Fail the pending changes of a fenced program; with `interrupts`, as `cancel` does.
 
-        Otherwise those in flight get the shard's answer.
+        Otherwise those in flight get the shard's answer. If the program has lost its lock on the
+        file `locked`, its changes from before that lock are spared.
         """
         error = self._programs.refusal(program)
-        self._mark_failed(lambda waiting: error if waiting.program == program else None)
+        own = (w for w in chain(self._in_flight, self._queue) if w.program == program)
+        lost = set(dropwhile(lambda w: locked and not w.is_under(locked, (program,)), own))
+        self._mark_failed(lambda waiting: error if waiting in lost else None)
         if interrupts:
             self._interrupt()
 
@@ -390,6 +420,11 @@ class Lane:
         for scope, part in self._sending.items():
             if any(waiting.error is not None for waiting in part):
                 scope.cancel()
+
+    def send_again(self) -> None:
+        """Interrupt the requests in flight, so that their retries wait for a new `before_send`."""
+        for scope in self._sending:
+            scope.cancel()
 
     def hurry(self) -> None:
         """Send the queued metadata operations without waiting to fill a batch."""
@@ -577,10 +612,17 @@ class Lane:
 
     async def _send_part(self, part: list[PendingOp], first: int, acked: int) -> meta.MutateReply:
         """Send operations in one request, or raise if one of them must not run."""
-        for waiting in part:
-            if waiting.error is not None:
-                raise waiting.error
-        request = meta.Mutate(
+        while True:
+            with trio.CancelScope() as scope:  # for `cancel` and `send_again`
+                self._sending[scope] = part
+                try:
+                    await _check_sendable(part)
+                    return await self._send(self._request(part, first, acked))
+                finally:
+                    del self._sending[scope]
+
+    def _request(self, part: list[PendingOp], first: int, acked: int) -> meta.Mutate:
+        return meta.Mutate(
             shard=self._shard,
             session=self._session,
             first_seq=first,
@@ -590,13 +632,6 @@ class Lane:
             tentative=tuple(index for index, w in enumerate(part) if w.tentative),
             versions=first_versions(part),
         )
-        with trio.CancelScope() as scope:
-            self._sending[scope] = part
-            try:
-                return await self._send(request)
-            finally:
-                del self._sending[scope]
-        return await self._send_part(part, first, acked)  # raises the error that `cancel` has set
 
     def _fail(self, waiting: PendingOp, error: CfsError, behind: list[PendingOp]) -> None:
         """Fail a metadata operation with an error that leaves its outcome unknown."""
@@ -621,11 +656,21 @@ class Lane:
         for waiting in behind:
             if not waiting.chained or waiting.error is not None:
                 continue
-            if failed.unleased and waiting.unleased:
+            if failed.unleased and waiting.unleased and not waiting.was_written_before(failed):
                 waiting.error = FsError(errno.EIO, f"its leases were lost, and {cause}")
             elif any(waiting.needs(earlier) for earlier in reversed(lost)):
                 waiting.error = FsError(errno.EIO, f"it depends on {cause}")
                 lost.append(waiting)
+
+
+async def _check_sendable(part: list[PendingOp]) -> None:
+    """Raise the error of the first operation that must not run, once that is known of all."""
+    for waiting in part:
+        if waiting.before_send is not None and waiting.error is None:
+            await waiting.before_send()
+    for waiting in part:
+        if waiting.error is not None:
+            raise waiting.error
 
 
 def _may_reclaim(waiting: PendingOp, result: meta.OpResult) -> bool:

@@ -236,11 +236,11 @@ class Session:
         shards = self._queue.programs.lock_shards.get(program)
         return shards is not None and not all(map(self.trusted, shards))
 
-    def cancel_program(self, program: int) -> None:
+    def cancel_program(self, program: int, locked: int) -> None:
         """Fail the changes of a fenced program that have not reached their shards."""
         for shard, state in self._shards.items():
             for lane in (state.data, state.names):
-                lane.cancel_program(program, interrupts=not self.trusted(shard))
+                lane.cancel_program(program, locked, interrupts=not self.trusted(shard))
 
     # --- handover between processes
 
