@@ -9,10 +9,13 @@ import pytest
 import trio
 import trio.testing
 
+from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.errors import DeadlineExceeded
+from cfs.core.ledger import Ledger
 from cfs.fs.client.leases.queue import TURN_S, Queue
 from cfs.fs.client.limits import Limits
+from cfs.fs.client.programs import Programs
 from cfs.fs.client.shards.lane import PendingOp
 from cfs.net.pacer import Pacer
 
@@ -44,7 +47,8 @@ class Lane:
 def run(scenario):
     async def main():
         async with trio.open_nursery() as nursery:
-            await scenario(Queue({}, Limits(), None, Pacer(), None), nursery)
+            programs = Programs(Ledger(), levels.newest, lambda *_: None)
+            await scenario(Queue({}, Limits(), None, Pacer(), programs), nursery)
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
