@@ -2,11 +2,15 @@
 
 The path is appended to `storage.disks`, and to a note that the running node polls. A path that was
 only written into `cfs.toml` waits for a restart, because its disk may not be mounted yet.
+
+The path of a drained disk is released in the node's list of disks. That of a missing disk is left
+to `cfs node replace-disk`, because it means giving up data.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import re
 import tomllib
 from collections.abc import Sequence
@@ -28,8 +32,11 @@ from cfs.fs.node import processes
 from cfs.fs.node.configuration import FILE_NAME
 from cfs.fs.node.ports import ADDED_DISKS, DEFAULT_DISK, SystemPorts
 from cfs.fs.node.saved_text import encoding_of
+from cfs.fs.store import identity
 from cfs.fs.store.index_files import IndexFiles
 from cfs.fs.store.layout import INDEX
+from cfs.fs.store.ledger import FILE_NAME as LEDGER
+from cfs.fs.store.ledger import Ledger, OwnedDisk
 
 _DISKS = re.compile(
     r"""^([ \t]*disks[ \t]*=[ \t]*)\[(?:"(?:[^"\\\n]|\\.)*"|'[^'\n]*'|\#[^\n]*\n|[\s,])*\]""",
@@ -56,21 +63,29 @@ def add_disk(
         ports = SystemPorts(directory)
         member, cluster_map = ports.node_directory.membership(), ports.node_directory.load_map()
         present = [Path(place.path) for place in ports.disks()]
+        ledger = Ledger(ports.note(LEDGER), str(directory))
+        listed = next((entry for entry in ledger.read() or () if entry.path == str(disk)), None)
     if member.role != Role.STORAGE:
         raise Refused(f"{directory} is a {member.role} node; specify a storage node with --dir")
-    if disk not in present:
-        _check_new(disk, present, directory, unmounted=unmounted)
+    is_new = disk not in present or bool(listed and listed.removed)
+    if listed and listed.disk_id and not (listed.removed or listed.given_up):
+        _check_not_missing(listed, directory)
+    if is_new:
+        _check_new(disk, [path for path in present if path != disk], directory, unmounted=unmounted)
         if units.may_run(Role.STORAGE, directory):
             unit_disks.require_visible(disk)
         if not disk_at(str(disk), member.cluster_id, member.node_id, cluster_map):
             IndexFiles(disk / INDEX).require_unused()
         chown_new_disk(disk, directory.stat())
         with acting_as_owner(directory):
-            note = ports.note(ADDED_DISKS)
-            note.write((note.read() or b"") + bytes(disk) + b"\0")
-            configured = ports.configuration.storage.disks or (DEFAULT_DISK,)
-            _configure(directory / FILE_NAME, [*configured, str(disk)])
-    if disk in present:
+            if disk not in present:
+                note = ports.note(ADDED_DISKS)
+                note.write((note.read() or b"") + bytes(disk) + b"\0")
+                configured = ports.configuration.storage.disks or (DEFAULT_DISK,)
+                _configure(directory / FILE_NAME, [*configured, str(disk)])
+            if listed and listed.removed:
+                ledger.write(entry for entry in ledger.read() or () if entry != listed)
+    if not is_new:
         outcome = f"{member.name} has the disk {quoted(disk)} already; see cfs node disks"
     elif processes.running(directory) is not None:
         outcome = f"{member.name} is running and will use {quoted(disk)} within seconds"
@@ -79,9 +94,20 @@ def add_disk(
     report("added", outcome, as_json=as_json, name=member.name, disk=str(disk))
 
 
+def _check_not_missing(listed: OwnedDisk, directory: Path) -> None:
+    """Raise Refused if an empty directory has taken the place of one of the node's disks."""
+    if not any(os.path.lexists(Path(listed.path) / name) for name in identity.NAMES):
+        raise Refused(
+            f"the disk {quoted(listed.path)} of this node is missing: mount it, or if it is lost, "
+            f"run cfs node replace-disk --dir {quoted(directory)} --disk {quoted(listed.path)}"
+        )
+
+
 def _check_new(disk: Path, present: Sequence[Path], directory: Path, *, unmounted: bool) -> None:
     if not disk.is_dir():
         raise NotFound(f"{quoted(disk)} is no directory: mount the disk there first")
+    if os.statvfs(disk).f_flag & os.ST_RDONLY:
+        raise Refused(f"{quoted(disk)} is read-only: mount it for writing")
     for other in present:
         if disk.resolve().is_relative_to(other.resolve()):
             raise Refused(

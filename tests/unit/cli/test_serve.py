@@ -11,11 +11,13 @@ import msgspec
 import pytest
 
 from cfs.cli.commands import serve
+from cfs.cli.commands.add_disk import add_disk
 from cfs.cli.commands.replace_disk import disk_at, replace_disk
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.disk.advice import one_line
 from cfs.fs.disk.whole import RealStateFile
 from cfs.fs.membership.directory import Membership
+from cfs.fs.node.ports import SystemPorts
 from cfs.fs.node.processes import ProcessError
 from cfs.fs.store.identity import Identity
 from cfs.fs.store.layout import lock_disk
@@ -90,6 +92,39 @@ def test_only_a_missing_disk_can_be_replaced(node: Path, capsys):
     offers.check_answers("cfs node replace-disk", message)
     kept = [(Path(d.path).name, d.disk_id, d.given_up) for d in ledger.read() or ()]
     assert kept == [("a", "aa", False), ("b", "", True)]
+
+
+@pytest.mark.parametrize("configured", ['"a", "b"', '"a"'])
+def test_a_disk_is_added_at_the_path_of_a_drained_one(node: Path, capsys, configured: str):
+    (node / "cfs.toml").write_text(f"[storage]\ndisks = [{configured}]\n")
+    ledger = Ledger(RealStateFile(node / FILE_NAME), str(node))
+    kept = OwnedDisk(disk_id="aa", path=f"{node}/a")
+    ledger.write(listed := (kept, OwnedDisk(disk_id="bb", path=f"{node}/b", removed=True)))
+    (node / "b").mkdir()
+    with pytest.raises(Refused, match="mount the disk there"):
+        add_disk(node, node / "b")
+    assert ledger.read() == listed
+    add_disk(node, node / "b", unmounted=True)
+    assert "will use" in capsys.readouterr().out
+    assert ledger.read() == (kept,)
+    assert [place.path for place in SystemPorts(node).disks()] == [f"{node}/a", f"{node}/b"]
+
+
+def test_no_read_only_disk_is_added(node: Path, monkeypatch):
+    (node / "c").mkdir()
+    monkeypatch.setattr(os, "statvfs", lambda _path: SimpleNamespace(f_flag=os.ST_RDONLY))
+    with pytest.raises(Refused, match="mount it for writing"):
+        add_disk(node, node / "c", unmounted=True)
+
+
+def test_no_disk_is_added_in_place_of_a_missing_one(node: Path, capsys):
+    listed = [OwnedDisk(disk_id=name * 2, path=f"{node}/{name}") for name in "ab"]
+    Ledger(RealStateFile(node / FILE_NAME), str(node)).write(listed)
+    (node / "b").mkdir()
+    with pytest.raises(Refused, match=f"cfs node replace-disk --dir {node} --disk {node}/b"):
+        add_disk(node, node / "b", unmounted=True)
+    add_disk(node, node / "a")
+    assert "already" in capsys.readouterr().out
 
 
 def test_a_replacement_must_be_mounted_if_the_lost_disk_was(node: Path, capsys):
