@@ -55,6 +55,8 @@ DISK_BALANCE = 12
 """The feature level for `store.balance_disks`, and for the job that calls it."""
 SINGLE_COPIES = 12
 """From this level, a machine with a mirrored pair of disks takes writes while only one works."""
+JOINED_DISKS = 12
+"""From this level, a node's list of disks marks those that are known to share their device."""
 LOST_DELEGATIONS = 12
 """From this level, a directory records its changes for a client that has lost its delegation."""
 MIRROR_RUNS = 12

@@ -363,6 +363,13 @@ groups:
         annotations:
           summary: "Several disks of a node are on one device, and count as one"
           description: "give each disk a device of its own; cfs status shows the details"
+      - alert: CfsFragmentsTogether
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="fragments_together"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="fragments_together"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Disks of a node share a drive, which may hold several fragments of the same data"
+          description: "add disks on separate drives, unless the node is moving the fragments apart; cfs status shows the details"
       - alert: CfsDrivesUnknown
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="drives_unknown"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="drives_unknown"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1d

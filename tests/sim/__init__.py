@@ -18,6 +18,7 @@ races         clients that use inodes while they are being unlinked
 faults        fault schedules and fault injection
 changes       membership changes, lost disks, snapshots, rebalancing
 accidents     an operator's mistakes with machines and disks
+shared_drives disks that turn out to share a drive
 limits        quota changes and quota checks
 versions      two product versions in one process
 next_version  the features that the simulated next version adds

@@ -15,6 +15,7 @@ from typing import Any
 from sortedcontainers import SortedDict
 
 from cfs.core.errors import Corrupt, Unavailable
+from cfs.fs.disk.media import Drives
 from cfs.fs.disk.memory import MemoryDirectory
 from tests.sim import cold_pages
 
@@ -25,12 +26,17 @@ class SimDisk(MemoryDirectory):
     def __init__(self, name: str, *, capacity: int = 1 << 40) -> None:
         super().__init__(capacity=capacity)
         self.name = name
+        self.drive = ""
+        """The drive that it shares with other disks, if any."""
         self.power_cut: Callable[[], None] | None = None
         self.cut_at = 0
         self.faults = 0
 
     def device(self) -> str:
         return self.name
+
+    def drives(self) -> Drives:
+        return Drives(frozenset({self.drive or self.name}))
 
     def cut_power_in(self, calls: int, then: Callable[[], None]) -> None:
         """Schedule a power cut: after `calls` disk calls, run `then` and fail the call."""

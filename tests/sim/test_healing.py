@@ -71,3 +71,12 @@ def test_two_disks_behave_like_a_mirrored_pair(names: tuple[str, ...]) -> None:
 )
 def test_the_disks_of_a_machine_are_balanced_in_the_background(names: tuple[str, ...]) -> None:
     assert held("balancing", *names)
+
+
+@pytest.mark.parametrize(
+    "names",
+    [("stored_fragments_move_apart",), pytest.param((), marks=pytest.mark.acceptance)],
+    ids=["everyday", "all"],
+)
+def test_disks_may_turn_out_to_share_a_drive(names: tuple[str, ...]) -> None:
+    assert held("shared_drives", *names)

@@ -388,6 +388,13 @@ class Status(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """How many more disks can fail, if nodes hold stacks. Otherwise `survives` applies to both."""
     causes: tuple[str, ...] = ()
     """The problems condensed to one line for each cause; empty from an older leader."""
+    cause_kinds: tuple[str, ...] = ()
+    """The kind of the problem that each of the `causes` begins with."""
+
+    @property
+    def summary(self) -> tuple[str, ...]:
+        """The lines for people to read: the `causes`, or else the `problems`."""
+        return self.causes or self.problems
 
     @property
     def weaker(self) -> str:

@@ -202,9 +202,14 @@ class DiskStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     lost_ms: int = 0
     """The wall-clock time at which a loss of fragments was last noted on this disk, or 0."""
     drive: str = ""
-    """The same for all disks of the node that share drives; empty if those are unknown."""
+    """The same for the node's disks that count as one device; empty if the drives are unknown."""
     drives: tuple[str, ...] | None = None
     """The disk's own physical drives. Empty if unknown, and None from release 1.2 or earlier."""
+    shared: str = ""
+    """The physical device, while it may hold fragments of one segment on several of its disks.
+
+    Those disks differ in `drive` if the node has too few devices to keep the fragments apart.
+    """
 
     @property
     def hardware(self) -> str:

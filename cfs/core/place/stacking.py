@@ -32,6 +32,11 @@ def depths(lists: Lists) -> dict[int, int]:
     return most
 
 
+def depth_of(lists: Lists, node: int) -> int:
+    """Return the most positions that one node has in a group."""
+    return max((members.count(node) for members in lists), default=0)
+
+
 def is_stacked(lists: Lists) -> bool:
     """Return whether any group names a node twice."""
     return any(len(set(members)) < len(members) for members in lists)

@@ -2,6 +2,7 @@
 
     service    serves `store.*` over all disks of the node and picks a disk for each put
     separation  keeps the fragments of one segment on distinct devices
+    sharing    assigns the disks to devices, also if they turn out to share a drive
     single_copies  notes the data that the last disk of a mirrored pair stores alone
     confinement  confines callers to their volumes
     volume_space  keeps each volume within its limit of stored bytes
@@ -10,7 +11,7 @@
     record_image     such a fragment in memory
     transfer   lists, fetches, fences and drops fragments for placement group moves
     read_back  verifies the fragments of such a move, in disk order
-    sorter     moves fragments to the disks of their storage class
+    sorter     moves fragments to the disks of their storage class, and off shared drives
     drainer    empties one disk onto the others, and removes it
     balancer   moves fragments from fuller disks to emptier ones
     orphans    finds the fragments that no file references

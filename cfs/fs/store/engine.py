@@ -42,7 +42,6 @@ from cfs.core.errors import CfsError, Corrupt, NoSpace, NotFound, Refused, Unava
 from cfs.core.kv import MemoryStore
 from cfs.core.levels import LARGE_DISKS, Newer
 from cfs.core.segment.record import ALIGNMENT, HEADER_BYTES_MAX, Record, Tombstone, blocks_match
-from cfs.fs.disk.advice import remedy_of
 from cfs.fs.disk.media import DECLARATION
 from cfs.fs.disk.port import Directory
 from cfs.fs.store.buffered import IndexDamaged
@@ -161,7 +160,9 @@ class Disk:
         self.drives = frozenset[str]()
         """The physical drives under the disk; empty if they are unknown."""
         self.drive = ""
-        """The device that they form with those of the node's other disks; see `join_devices`."""
+        """The device that they form with those of the node's other disks; see `sharing`."""
+        self.shared = ""
+        """The physical device, while that may hold several fragments of a segment."""
         self.measured: Measured | OSError
         """The sizes as of the last `measure`, or its error."""
         self.measure()
@@ -622,9 +623,7 @@ class Disk:
 
     def _open_read_only(self) -> None:
         """Open the disk fenced. If its index is of no use, rebuild that in memory."""
-        remedy = remedy_of(OSError(errno.EROFS, "read-only"))
-        self.fenced = True
-        self.warnings["fenced"] = f"disk {self.name} accepts no changes: {remedy}, or drain it"
+        self._fence(OSError(errno.EROFS, "read-only"))
         try:
             self._index = open_index(self._open_store)
             self._replay_in_memory()
@@ -712,9 +711,13 @@ class Disk:
         self._recover(synced=synced)
 
     def current_warnings(self) -> list[str]:
-        """Return the disk's current warnings; an index rebuild is reported for an hour."""
+        """Return the disk's current warnings; an index rebuild is reported for an hour.
+
+        That of a fence comes last, because the status shows the action of the last one.
+        """
         old = self._now_ms() - self._rebuilt_ms > REBUILT_MS
-        warnings = [text for kind, text in self.warnings.items() if not (old and kind == "rebuilt")]
+        ordered = sorted(self.warnings.items(), key=lambda item: item[0] == "fenced")
+        warnings = [text for kind, text in ordered if not (old and kind == "rebuilt")]
         if self.dedupe.warning and not self.fenced:
             warnings.append(f"disk {self.name}: its dedupe index fails: {self.dedupe.warning}")
         return warnings
@@ -729,11 +732,15 @@ class Disk:
 
     def _fence(self, error: Exception) -> None:
         self.fenced = True
-        self.warnings["fenced"] = (
-            f"disk {self.name} accepts no changes: {error}"
-            if isinstance(error, Newer)
-            else (
+        if isinstance(error, Newer):
+            self.warnings["fenced"] = f"disk {self.name} accepts no changes: {error}"
+        elif isinstance(error, OSError) and error.errno == errno.EROFS:
+            self.warnings["fenced"] = (
+                f"disk {self.name} accepts no changes: its file system is read-only (see dmesg); "
+                "keep it mounted, as it still serves reads, and drain it (cfs node drain --disk)"
+            )
+        else:
+            self.warnings["fenced"] = (
                 f"disk {self.name} failed ({error}) and accepts no changes: replace it, or "
                 "restart the node to try it again"
             )
-        )

@@ -8,7 +8,8 @@ own directory:
     disks    array of: disk_id (hexadecimal), path, given_up (the operator replaced the disk, or its
              path is no longer configured; removed from the list once the loss is recorded),
              removed (only if true: the disk was drained, from feature level 7),
-             mount_point (of the disk's file system; from feature level 8)
+             mount_point (of the disk's file system; from feature level 8),
+             joined (only if true: see `sharing`; from feature level 12)
     check    in later formats: see `formats.check_of`
 
 `check_disks` compares the list with the configured paths before anything is created there:
@@ -52,6 +53,7 @@ class OwnedDisk(msgspec.Struct, frozen=True, kw_only=True):
     given_up: bool = False
     removed: bool | msgspec.UnsetType = msgspec.UNSET
     mount_point: str | msgspec.UnsetType = msgspec.UNSET
+    joined: bool | msgspec.UnsetType = msgspec.UNSET
 
     def unmounted_text(self, mount_point: str) -> str:
         """Describe the fault if the disk's path is now on a file system further up; else ""."""

@@ -3,8 +3,8 @@
 Every configured path is first probed read-only, and `ledger.check_disks` decides which may be used.
 Refused and failed paths are listed in `failed`. Calling `open` again picks up disks that were
 mounted meanwhile or replaced with `cfs node replace-disk`. A disk that had I/O errors, or that a
-newer release wrote to, needs a node restart. One that hangs, or rebuilds its index, holds up the
-others for at most `OPEN_S`: it counts as missing until it is done.
+newer release wrote to, needs a node restart or a replacement. One that hangs, or rebuilds its
+index, holds up the others for at most `OPEN_S`: it counts as missing until it is done.
 
 An abandoned disk leaves the list only after its loss is recorded on an open disk
 (`Disk.note_loss`). The root leader sees that in the heartbeat and rebuilds the fragments.
@@ -12,7 +12,8 @@ An abandoned disk leaves the list only after its loss is recorded on an open dis
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+import errno
+from collections.abc import Awaitable, Callable, Collection, Sequence
 
 import trio
 from msgspec.structs import replace
@@ -21,17 +22,23 @@ from cfs.core import levels
 from cfs.core.api.cluster import ClusterMap
 from cfs.core.errors import CfsError, Refused, Unavailable
 from cfs.core.levels import Newer
-from cfs.core.place.drives import devices
+from cfs.core.place import stacking
 from cfs.fs.disk.advice import plain, remedy_of
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.identity import identify, read_disk_id, read_identity
 from cfs.fs.store.layout import DiskHandle, DiskPath
 from cfs.fs.store.ledger import DiskProbe, Ledger, OwnedDisk, Verdict, check_disks
+from cfs.fs.store.sharing import Sharing
 from cfs.net.log import LOG
 from cfs.net.ports import Entropy, Threads, WallClock
 from cfs.net.tasks import run_all
 
 OPEN_S = 60.0
+_CURABLE = frozenset(
+    {errno.EROFS, errno.EACCES, errno.EPERM, errno.ENOENT, errno.ENOTDIR, errno.EEXIST}
+    | {errno.EISDIR, errno.ELOOP}
+)
+"""The errors that say nothing about a disk's health, so that its path is tried again."""
 
 
 class DiskOpener:
@@ -75,17 +82,22 @@ class DiskOpener:
         """For each configured disk path that could not be put to use, the error message."""
         self._broken: dict[str, str] = {}
         """The disk paths that are not in use because of I/O errors."""
+        self._has_met_error = False
         self._too_new: dict[str, str] = {}
         """The disk paths that are not in use because a newer release wrote to them."""
         self._unclaimed: list[Disk] = []
         """The open disks that `open` has not returned, because it failed after opening them."""
         self._busy: dict[str, trio.Event] = {}
-        """The paths that a thread is probing or opening."""
+        """The paths that a thread is probing, opening or closing."""
+        self.sharing = Sharing()
+        self._listed_as_joined: set[bytes] = set()
 
     @property
     def has_pending(self) -> bool:
-        """Whether another call of `open` may return more disks."""
-        return bool(self.failed or self.removed or self._unclaimed)
+        """Whether another call of `open` may return more disks, or update their list."""
+        joined = {disk.disk_id for disk in self._disks.copy().values()} & self.sharing.joined
+        is_outdated = self._lists_joined and joined - self._listed_as_joined
+        return bool(self.failed or self.removed or self._unclaimed or is_outdated)
 
     def extend(self, disks: Sequence[DiskPath]) -> None:
         """Add configured paths, for the next `open`."""
@@ -100,6 +112,11 @@ class DiskOpener:
         """
         async with self._changing:
             listed = await self._threads.run(self._ledger.read) if self._ledger else None
+            self._listed_as_joined = {bytes.fromhex(d.disk_id) for d in listed or () if d.joined}
+            self.sharing.joined |= self._listed_as_joined
+            for path in (disk.path for disk in listed or () if disk.given_up):
+                self._broken.pop(path, None)
+                self._too_new.pop(path, None)
             removed = {d.path: d for d in listed or () if d.removed and d.path in self._paths}
             for path in removed.keys() - self.removed.keys():
                 advice = "delete it from storage.disks, or run cfs node replace-disk"
@@ -107,6 +124,23 @@ class DiskOpener:
             self.removed = removed if self._ledger else self.removed
             paths = [path for path in self._paths.values() if path.path not in self.removed]
             return await self._open_paths(paths, nursery)
+
+    async def given_up(self) -> list[Disk]:
+        """Return the open disks that the operator has replaced. Raises Corrupt, Newer, OSError."""
+        listed = await self._threads.run(self._ledger.read) if self._ledger else None
+        return self._given_up(listed or ())
+
+    async def abandon(self, disks: Collection[Disk], nursery: trio.Nursery) -> None:
+        """Close disks that were `given_up`, so that the next `open` probes their paths again.
+
+        A path stays busy while its disk hangs, because closing an index removes files by name.
+        """
+        async with self._changing:
+            paths = [self._paths[p] for p, disk in self._disks.copy().items() if disk in disks]
+            for disk in disks:
+                disk.fenced = True
+            self.failed |= {path.path: f"disk {path.name} is being replaced" for path in paths}
+            await self._run_each(lambda path: self._close(path.path), paths, nursery, lambda: True)
 
     async def remove(self, disk_id: bytes) -> None:
         """Durably list an empty disk as removed, and close it. It may have been removed before.
@@ -156,27 +190,39 @@ class DiskOpener:
         is_judged = True
         found = [probes.get(p.path) or DiskProbe(path=p.path, unusable=_slow(p)) for p in paths]
         verdict = await self._threads.run(self._judge, found)
-        self.failed = dict(verdict.refused)
+        unopened = {path: text for path, text in self.failed.items() if path in handles}
+        self.failed = unopened | verdict.refused
         for path in paths:
             if path.path in verdict.refused:
                 self._unlock(path, handles.pop(path.path, None))
         permitted = [path for path in paths if path.path in handles]
         await self._run_each(open_disk, permitted, nursery, lambda: bool(self._disks))
         self.failed |= {path.path: _slow(path) for path in paths if path.path in self._busy}
+        empty = {probe.path for probe in found if not probe.disk_id}
+        disks = self._disks.copy()
+        self.sharing.admit([disks[path] for path in empty & disks.keys()], disks.values())
         await self._threads.run(self._update_ledger, verdict)
         opened, self._unclaimed = self._unclaimed, []
         for name, disk in self._disks.copy().items():
             if disk in opened:
                 self.failed.pop(name, None)
-        self.join_devices()
         return opened
 
-    def join_devices(self) -> None:
-        """Set the same `Disk.drive` on the open disks that share a physical drive."""
-        drives = {disk: disk.drives for disk in self._disks.copy().values()}
-        names = devices(drives.values())
-        for disk, own in drives.items():
-            disk.drive = names[own]
+    def assign_devices(self, working: Collection[Disk]) -> None:
+        """Assign each open disk to a device, given those that take part in placement."""
+        cluster_map = self._cluster_map()
+        depth = stacking.depth_of(cluster_map.placement if cluster_map else (), self._node_id)
+        self.sharing.assign(list(self._disks.values()), working, depth)
+
+    @property
+    def _lists_joined(self) -> bool:
+        cluster_map = self._cluster_map()
+        return bool(self._ledger and cluster_map and cluster_map.level >= levels.JOINED_DISKS)
+
+    def _given_up(self, listed: Sequence[OwnedDisk]) -> list[Disk]:
+        ids = {disk.disk_id for disk in listed if disk.given_up}
+        served = (disk for disk in self._disks.copy().values() if disk not in self._unclaimed)
+        return [disk for disk in served if disk.disk_id.hex() in ids]
 
     async def _run_each(
         self,
@@ -215,21 +261,29 @@ class DiskOpener:
             return
         drained = [f"disk {path} was drained: run cfs node replace-disk" for path in self.removed]
         reason = "; ".join([*self.failed.values(), *drained])
-        raise Unavailable(f"no disk could be opened: {reason}") if self._broken else Refused(reason)
+        raise (
+            Unavailable(f"no disk could be opened: {reason}")
+            if self._has_met_error
+            else Refused(reason)
+        )
 
     async def close(self) -> None:
         """Close the disks and unlock their directories."""
         await run_all(self._close, list(self._disks))
 
     async def _close(self, path: str) -> None:
-        await self._disk_threads().run(self._disks.pop(path).close)
-        self._unlock(self._paths[path], self._handles.pop(path))
+        try:
+            await self._disk_threads().run(self._disks.pop(path).close)
+        finally:
+            self._unlock(self._paths[path], self._handles.pop(path))
 
     # --- blocking
 
     def _entry(self, path: str) -> OwnedDisk:
         """Return the entry of an open disk for the list of disks."""
         entry = OwnedDisk(disk_id=self._disks[path].disk_id.hex(), path=path)
+        if self._lists_joined and self._disks[path].disk_id in self.sharing.joined:
+            entry = replace(entry, joined=True)
         cluster_map, mount_point = self._cluster_map(), self._mount_points.get(path)
         if mount_point and cluster_map is not None and cluster_map.level >= levels.MOUNT_POINTS:
             return replace(entry, mount_point=mount_point)
@@ -310,8 +364,10 @@ class DiskOpener:
         if isinstance(error, CfsError):
             return str(error)
         message = f"disk {path.name} cannot be opened ({plain(error)}): {remedy_of(error)}"
-        self._broken[path.path] = message
-        return message
+        self._has_met_error = True
+        if error.errno in _CURABLE:
+            return message
+        return self._broken.setdefault(path.path, f"{message}; restart the node to try it again")
 
     def _unlock(self, path: DiskPath, handle: DiskHandle | None) -> None:
         """Unlock an unused storage disk's directory, so that the disk can be unmounted."""
@@ -323,6 +379,8 @@ class DiskOpener:
         """Update the disk list from the open disks; remove lost disks after recording the loss."""
         if self._ledger is None or not self._disks:
             return
+        if self._given_up(self._ledger.read() or ()):
+            return  # the next poll abandons that disk, and must still find the entry
         if verdict.lost:
             for lost in verdict.lost:
                 LOG.warning("disk_given_up", disk=lost.disk_id, path=lost.path)
@@ -354,7 +412,7 @@ class DiskOpener:
 def _slow(path: DiskPath) -> str:
     return (
         f"disk {path.name} is still being opened: it rebuilds its index, or does not answer; "
-        "check the kernel's log"
+        "check the kernel's log, and restart the node if it has replaced a hung disk"
     )
 
 

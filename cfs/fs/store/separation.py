@@ -77,6 +77,12 @@ class Stack:
             if other != index and (data == 1 or other in self.positions or other >= self._length)
         )
 
+    def collides(self, place: Place, data: int, places: Iterable[Place]) -> bool:
+        """Return whether a stored fragment shares its device with another that belongs here."""
+        committer, index = place
+        is_leftover = data > 1 and index not in self.positions
+        return not is_leftover and device_of(committer) in self.barred(index, data, places)
+
     def require_devices(self, total: int, disks: Iterable[Committer]) -> None:
         """Refuse a part of a new erasure-coded segment if the node cannot take all of its parts."""
         if (needed := sum(position < total for position in self.positions)) > 1:

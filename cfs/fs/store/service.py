@@ -147,6 +147,7 @@ class StorageService:
             cluster_map=cluster_map,
             reserve_bytes=reserve_bytes,
         )
+        self.sharing = self._opener.sharing
         self._committers: list[Committer] = []
         self._removed: tuple[DiskStat, ...] = ()
         """A disk that is reported until its drain ends, or it would count as missing."""
@@ -296,12 +297,8 @@ class StorageService:
         if any(c.is_hung and c.disk.disk_id == disk_id for c in self._committers):
             raise Unavailable("the disk does not answer: check it, or cancel its drain")
         self._removed = tuple(disk for disk in self.stat().disks if disk.disk_id == disk_id)
-        for committer in self._committers:
-            if committer.disk.disk_id == disk_id:
-                committer.stop()
-        self._committers = [c for c in self._committers if c.disk.disk_id != disk_id]
         with trio.CancelScope(shield=True):
-            await trio.sleep(READERS_S)
+            await self._withdraw([c for c in self._committers if c.disk.disk_id == disk_id])
             await self._opener.remove(disk_id)
             self.on_removed()
 
@@ -522,10 +519,32 @@ class StorageService:
                 self._balancing_until = None
             with suppress(CfsError, OSError):  # the configuration is being edited
                 self._opener.extend(await self._threads.run(self._added_disks))
-            self._opener.join_devices()
+            await self._abandon_replaced(nursery)
+            self._assign_devices()
             if self._opener.has_pending:
                 await self._open_disks(nursery)
             await self._begin_openings(self._committers)  # after an upgrade
+
+    async def _abandon_replaced(self, nursery: trio.Nursery) -> None:
+        """Take the disks out of service that `cfs node replace-disk` has given up."""
+        disks = []
+        with suppress(CfsError, OSError):  # the disks serve without the list
+            disks = await self._opener.given_up()
+        if disks:
+            await self._withdraw([c for c in self._committers if c.disk in disks])
+            await self._opener.abandon(disks, nursery)
+            self.on_removed()
+
+    async def _withdraw(self, committers: Sequence[Committer]) -> None:
+        """Stop using some disks without yielding, then wait for the lookups in flight."""
+        for committer in committers:
+            committer.stop()
+        self._committers = [c for c in self._committers if c not in committers]
+        await trio.sleep(READERS_S)
+
+    def _assign_devices(self) -> None:
+        working = (c.disk for c in self._committers if c.disk.is_sound and not c.is_hung)
+        self._opener.assign_devices(set(working))
 
     async def _begin_openings(self, committers: Sequence[Committer]) -> None:
         cluster_map = self._cluster_map()
@@ -549,6 +568,7 @@ class StorageService:
         ]
         await self._begin_openings(opened)
         self._committers = sorted([*self._committers, *opened], key=lambda c: c.disk.disk_id)
+        self._assign_devices()
         for committer in opened:
             nursery.start_soon(committer.serve)
 

@@ -81,6 +81,7 @@ def _disk_stat(committer: Committer, measured: Measured) -> DiskStat:
         lost_ms=disk.counts().lost_ms,
         drive=disk.drive,
         drives=tuple(sorted(disk.drives)),
+        shared=disk.shared,
     )
 
 

@@ -435,6 +435,20 @@ def test_cached_data_from_a_failed_sync_is_not_recovered():
     assert read(rig.open(), 2) == b"lost" * 2000
 
 
+@pytest.mark.parametrize(("code", "action"), [(errno.EIO, "replace it"), (errno.EROFS, "drain it")])
+def test_the_last_warning_of_a_fenced_disk_has_its_action(code: int, action: str):
+    rig = Rig()
+    disk = rig.open()
+    store(disk, make_put(1, b"one"))
+    rig.directory.fail(2, code, for_ever=True)
+    with pytest.raises(Unavailable):
+        store(disk, make_put(2, b"two"))
+    with pytest.raises(Corrupt):
+        read(disk, 1)
+    _, last = disk.current_warnings()
+    assert [text for text in ("replace it", "drain it") if text in last] == [action]
+
+
 def test_a_failing_disk_is_fenced_and_still_serves_reads():
     rig = Rig()
     disk = rig.open()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import errno
+import os
 import shutil
 from pathlib import Path
 
@@ -10,10 +12,12 @@ import msgspec
 import pytest
 import trio
 
+from cfs.core import levels
 from cfs.core.api.cluster import Node, NodeState, Role
 from cfs.core.errors import CfsError, Refused, cause_of
 from cfs.fs.disk.memory import MemoryDirectory, MemoryStateFile
 from cfs.fs.disk.whole import RealStateFile
+from cfs.fs.store import identity
 from cfs.fs.store.layout import path_of
 from cfs.fs.store.ledger import FILE_NAME, DiskProbe, Ledger, OwnedDisk, check_disks
 from cfs.fs.store.service import StorageService
@@ -182,6 +186,74 @@ def test_the_other_disks_serve_and_a_remounted_disk_is_opened(tmp_path: Path, mo
     [warning] = world.serve("a", "b", missing="b")
     assert f"disk {tmp_path}/b (id " in warning
     assert world.serve("a", "b") == []
+
+
+def fail_openings(monkeypatch, name: str, codes: list[int]) -> None:
+    """Make the next openings of a disk fail, each with one of `codes`."""
+
+    def identify(directory, **options):
+        if codes and options["name"].endswith(name):
+            raise OSError(code := codes.pop(), os.strerror(code))
+        return identity.identify(directory, **options)
+
+    monkeypatch.setattr("cfs.fs.store.opener.identify", identify)
+
+
+@pytest.mark.parametrize(("code", "count"), [(errno.EROFS, 2), (errno.EACCES, 2), (errno.EIO, 1)])
+def test_a_path_is_tried_again_unless_its_disk_fails(tmp_path: Path, monkeypatch, code, count):
+    fail_openings(monkeypatch, "b", [code])
+    service = Node1(tmp_path).node("a", "b")
+
+    async def main() -> None:
+        async with trio.open_nursery() as nursery:
+            await nursery.start(service.run)
+            [warning] = service.stat().warnings
+            assert ("restart the node" in warning) == (count == 1)
+            await service._open_disks(nursery)
+            assert (len(service.stat().disks), len(service.stat().warnings)) == (count, 2 - count)
+            nursery.cancel_scope.cancel()
+
+    trio.run(main)
+
+
+@pytest.mark.parametrize("was_open", [True, False], ids=["open", "unreadable at the start"])
+def test_a_disk_is_replaced_while_the_node_runs(tmp_path: Path, monkeypatch, *, was_open: bool):
+    monkeypatch.setattr("cfs.fs.store.service.POLL_S", 0.05)
+    monkeypatch.setattr("cfs.fs.store.service.READERS_S", 0)
+    world = Node1(tmp_path)
+    world.serve("a", "b")
+    kept, old = world.ledger().read() or ()
+    errors = [] if was_open else [errno.EIO]
+    fail_openings(monkeypatch, "b", errors)
+    service = world.node("a", "b")
+
+    def in_use() -> set[str]:
+        return {disk.hex() for disk in service.stat().usable_disks}
+
+    async def main() -> None:
+        async with trio.open_nursery() as nursery:
+            await nursery.start(service.run)
+            (tmp_path / "b").rename(tmp_path / "detached")
+            (tmp_path / "b").mkdir()
+            world.ledger().write([kept, msgspec.structs.replace(old, given_up=True)])
+            with trio.fail_after(20):
+                while not in_use() - {kept.disk_id, old.disk_id}:  # noqa: ASYNC110 - no event
+                    await trio.sleep(0.05)
+            assert in_use() == {disk.disk_id for disk in world.ledger().read() or ()}
+            assert (len(in_use()), service.stat().warnings) == (2, ())
+            assert service.stat().lost_ms
+            nursery.cancel_scope.cancel()
+
+    trio.run(main)
+
+
+@pytest.mark.parametrize("level", [levels.JOINED_DISKS - 1, levels.JOINED_DISKS])
+def test_new_disks_on_one_device_are_listed_as_joined(tmp_path: Path, level: int):
+    world = Node1(tmp_path)
+    world.map = msgspec.structs.replace(world.map, level=level)
+    world.serve("a", "b")
+    count = b"".join((tmp_path / FILE_NAME).read_bytes().split()).count(b',"joined":true}')
+    assert count == (2 if level == levels.JOINED_DISKS else 0)
 
 
 def test_removing_a_disk_records_its_fragments_as_lost(tmp_path: Path):

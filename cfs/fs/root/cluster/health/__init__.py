@@ -11,6 +11,7 @@ survival         how many more node failures the cluster can survive
 supply           what the storage nodes' disks can take
 rebuilds         the rebuilds that run, are blocked, or would not fit
 layout           how well the profile, the weights and the stacks fit the disks
+shared_drives    the devices that may hold several fragments of a segment
 shortfalls       the lost, damaged and weakly encoded data that is known
 census           both of these as they are now, for jobs and commands
 storage_classes  the space, redundancy and problems of each storage class

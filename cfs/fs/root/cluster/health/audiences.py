@@ -23,12 +23,14 @@ def for_default_volume(status: Status, problems: Iterable[Problem]) -> Status:
     """Return the status without the names of volumes, or of their paths and members."""
     reduced = [Problem(problem.kind, _for_clients(problem), problem.link) for problem in problems]
     shown = {str(problem): problem.kind for problem in reduced}
+    condensed = causes.lines(status.map, reduced)
     return replace(
         status,
         nodes=tuple(map(_without_clients, status.nodes)),
         problems=tuple(shown),
         problem_kinds=tuple(kind.name for kind in shown.values()),
-        causes=causes.lines(status.map, reduced),
+        causes=tuple(condensed),
+        cause_kinds=tuple(condensed.values()),
         workers=tuple(
             replace(worker, progress="", last_error=worker.last_error and f"it failed; {_ASK}")
             for worker in status.workers

@@ -15,8 +15,8 @@ from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.runtime.problems import CRITICAL, Cause, Effect, Problem
 
 
-def lines(cluster_map: ClusterMap, problems: Sequence[Problem]) -> tuple[str, ...]:
-    """Return the lines for some problems, in their order."""
+def lines(cluster_map: ClusterMap, problems: Sequence[Problem]) -> dict[str, str]:
+    """Return the lines for some problems, in their order, each with the name of its kind."""
     causes = [(p, p.link) for p in problems if isinstance(p.link, Cause)]
     roles = {cause.role for _, cause in causes}
     urgent_first = sorted(problems, key=lambda problem: problem.kind.severity != CRITICAL)
@@ -30,11 +30,11 @@ def lines(cluster_map: ClusterMap, problems: Sequence[Problem]) -> tuple[str, ..
         replaced |= {problem: "" for problem, _ in group}
         replaced[group[0][0]] = _describe(cluster_map, group) + _meanwhile(outcomes)
     shown = (
-        replaced.get(problem, "") if isinstance(problem.link, Cause) else str(problem)
+        (replaced.get(problem, "") if isinstance(problem.link, Cause) else str(problem), problem)
         for problem in problems
         if problem.link not in effects
     )
-    return tuple(dict.fromkeys(filter(None, shown)))
+    return {line: problem.kind.name for line, problem in shown if line}
 
 
 def _same_failures(
@@ -43,14 +43,16 @@ def _same_failures(
     """Group the causes by disk, and the nodes that are down by machine.
 
     The problems about a node's disks as a whole are left out if one of those disks is named.
+    A missing disk also explains the node's lost fragments.
     """
     named = {cause.node_id for _, cause in causes if cause.disk and cause.role}
+    lacking = {cause.node_id for problem, cause in causes if problem.kind == kinds.DISK_MISSING}
     groups: dict[object, list[tuple[Problem, Cause]]] = {}
     for problem, cause in causes:
         key: object = problem
         if cause.disk:
             key = cause.node_id, cause.disk
-        elif cause.node_id in named:
+        elif cause.node_id in (named | lacking if problem.kind == kinds.FRAGMENTS_LOST else named):
             continue
         elif problem.kind == kinds.NODE_DOWN and (node := cluster_map.node(cause.node_id)):
             key = machine_of(node)

@@ -316,7 +316,8 @@ def watermarks(nodes: Iterable[NodeStatus], settings: SettingsRecord) -> tuple[P
             message = f"disk {disk.name} of {node.name} is {100 * used:.0f} % full: "
             if used >= settings.critical_share:
                 message += "delete data or add storage NOW"
-                result.append((used, Problem(kinds.DISK_CRITICAL, message)))
+                link = Cause(None, node.node_id, disk.name)
+                result.append((used, Problem(kinds.DISK_CRITICAL, message, link)))
             elif used >= settings.warn_share:
                 message += "add storage before it is full"
                 result.append((used, Problem(kinds.DISK_FILLING, message)))
@@ -641,8 +642,9 @@ def complaints(
         record = by_id.get(node.node_id)
         is_missed = record is None or disks_lacking(record, stat) or lacks_fragments(record, stat)
         in_use = tuple(f"disk {d.name}{end}" for d in stat.disks if d.usable for end in " :")
+        full = {f"disk {d.name} is full": Cause(None, node.node_id, d.name) for d in stat.disks}
         for warning in stat.warnings:
-            link = None
+            link = full.get(warning.rpartition(": ")[0])
             if not warning.startswith(in_use):
                 role = Role.STORAGE if record is None or disks_lacking(record, stat) else None
                 named = _DISK_WARNING.match(warning)

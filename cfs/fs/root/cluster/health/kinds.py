@@ -378,6 +378,13 @@ DEVICE_SHARED = Kind(
     action="give each disk a device of its own",
     shown_to_viewers=True,
 )
+FRAGMENTS_TOGETHER = Kind(
+    name="fragments_together",
+    severity=WARNING,
+    fact="disks of a node share a drive, which may hold several fragments of the same data",
+    action="add disks on separate drives, unless the node is moving the fragments apart",
+    shown_to_viewers=True,
+)
 DRIVES_UNKNOWN = Kind(
     name="drives_unknown",
     severity=INFO,

@@ -45,7 +45,10 @@ class Rebuilds:
             if record.node.state not in _SERVING or stats is None:
                 continue
             count = disks_lacking(record, stats)
-            if count > sum(disk.hung for disk in stats.disks):  # those are reported as hung
+            is_complete = len(stats.usable_disks) >= len(record.disks)
+            if count and is_complete and stats.lost_ms not in (0, record.mended_ms):
+                yield _replaced_disks(record, count, is_blocked=node_id in self.blocked)
+            elif count > sum(disk.hung for disk in stats.disks):  # those are reported as hung
                 is_rebuilt = node_id not in (*self.blocked, *in_maintenance) and has_parity
                 yield _missing_disks(record, count, self._settings.grace_s if is_rebuilt else None)
         repaired = self._out - self.blocked
@@ -113,6 +116,15 @@ def _missing_disks(record: NodeRecord, count: int, grace_s: float | None) -> Pro
     return Problem(
         kinds.DISK_MISSING, message, Cause(Role.STORAGE, record.node.node_id, outlook=outlook)
     )
+
+
+def _replaced_disks(record: NodeRecord, count: int, *, is_blocked: bool) -> Problem:
+    advice = "add a disk, or delete data" if is_blocked else "follow the rebuild (cfs admin jobs)"
+    message = (
+        f"storage node {record.node.name} has new disks in place of {count} of "
+        f"{len(record.disks)}, and still lacks some of their data: {advice}"
+    )
+    return Problem(kinds.DISK_MISSING, message, Cause(Role.STORAGE, record.node.node_id))
 
 
 def _repairing(count: int) -> Problem:

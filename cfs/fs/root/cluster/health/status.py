@@ -39,6 +39,7 @@ from cfs.fs.root.cluster.health import (
 )
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.cluster.health.rebuilds import Rebuilds
+from cfs.fs.root.cluster.health.shared_drives import SharedDrives
 from cfs.fs.root.cluster.health.shortfalls import Shortfalls, read_shortfalls
 from cfs.fs.root.cluster.health.skew import future_time, skews
 from cfs.fs.root.cluster.health.supply import Supply, supplies
@@ -66,6 +67,7 @@ class _DataState(NamedTuple):
     absent: dict[int, survival.Absence]
     known: Shortfalls
     margins: survival.Margins
+    shared: SharedDrives
 
 
 class StatusBuilder:
@@ -141,7 +143,7 @@ class StatusBuilder:
         node_records = self._replica.nodes()
         unreached = conditions.probe_errors(nodes)
         data = self._data_state(nodes, conditions.unreachable_ids(unreached))
-        supply, rebuilds, absent, known, margins = data
+        supply, rebuilds, absent, known, margins, shared = data
         failing_disks, retired_disks = conditions.complaints(node_records, nodes)
         troubles = conditions.problems(
             cluster_map, nodes, self._silent, self._outgrown, settings.meta_replicas, supply[0]
@@ -152,11 +154,9 @@ class StatusBuilder:
         troubles += survival.quorum_at_risk(cluster_map, nodes)
         troubles += conditions.unreachable(nodes, unreached) + self._lagging(nodes)
         troubles += conditions.open_findings(state, known, absent)
-        troubles += (
-            *rebuilds.troubles(self._detector.in_maintenance),
-            *conditions.losses(node_records, nodes),
-            *conditions.unclean_stops(node_records, nodes),
-        )
+        troubles += (*rebuilds.troubles(self._detector.in_maintenance), *shared.troubles())
+        troubles += conditions.losses(node_records, nodes)
+        troubles += conditions.unclean_stops(node_records, nodes)
         troubles += conditions.held_repairs(jobs)
         troubles += conditions.worker_failures(state, workers, now_ms)
         troubles += conditions.expiring(state, nodes, now_ms)
@@ -173,7 +173,7 @@ class StatusBuilder:
         troubles += replication_lag.troubles(replication)
         notes += replication_lag.notes(replication, settings.site_period_s)
         notes += conditions.checksum_errors(nodes) + conditions.watermarks(nodes, settings)
-        notes += (*retired_disks, *rebuilds.notes(), *layout.notes(supply))
+        notes += (*retired_disks, *shared.notes(), *rebuilds.notes(), *layout.notes(supply))
         notes += conditions.stopped_jobs(jobs) + conditions.failing_workers(workers)
         notes += conditions.client_losses(totals.losses for totals in self._totals.values())
         notes += tuple(self._notes())
@@ -183,6 +183,7 @@ class StatusBuilder:
         self.problems = troubles + notes
         troubles = tuple(problem for problem in troubles if problem.kind.name not in tolerated)
         totals = self._totals.values()
+        condensed = causes.lines(cluster_map, troubles + notes)
         return root.Status(
             map=cluster_map,
             leader=self._node_id,
@@ -193,7 +194,8 @@ class StatusBuilder:
             health=health(cluster_map, self._silent, troubles, absent, supply[0]),
             problems=tuple(map(str, troubles + notes)),
             problem_kinds=tuple(problem.kind.name for problem in troubles + notes),
-            causes=causes.lines(cluster_map, troubles + notes),
+            causes=tuple(condensed),
+            cause_kinds=tuple(condensed.values()),
             workers=workers,
             tier=self._tier(),
             classes=classes,
@@ -216,7 +218,7 @@ class StatusBuilder:
         missing_devices = rebuilds.missing_devices()
         absent = survival.absences(stored, stores, unreachable, rebuilds.blocked, missing_devices)
         margins = survival.Margins(cluster_map, survival.lost_positions(absent), known)
-        return _DataState(supply, rebuilds, absent, known, margins)
+        return _DataState(supply, rebuilds, absent, known, margins, SharedDrives(supply, stores))
 
     def _survived(
         self, nodes: Iterable[NodeStatus], data: _DataState
@@ -234,6 +236,7 @@ class StatusBuilder:
         by_group = survival.with_losses(cluster_map, by_nodes, data.known)
         if not any(each.is_stacked for each in data.supply):
             return by_group, {}
+        by_disks = data.shared.survived(cluster_map, by_disks)
         return by_group, survival.with_losses(cluster_map, by_disks, data.known)
 
     def _version_and_time_notes(

@@ -136,9 +136,14 @@ class Supply:
     def shared_disks(self) -> Iterator[tuple[int, list[str]]]:
         """Yield each node with the names of some disks of it that are on one device."""
         for node_id, disks in self._disks.items():
-            for hardware, count in Counter(disk.hardware for disk in disks).items():
+            for hardware, count in Counter(d.hardware for d in disks if not d.shared).items():
                 if count > 1:
                     yield node_id, sorted(d.name for d in disks if d.hardware == hardware)
+
+    def drives_lacking(self, node_id: int) -> int:
+        """Return how many more physical devices a node needs to keep its stacks apart."""
+        disks = self._disks.get(node_id, ())
+        return max(0, self.depth(node_id) - _count_physical(disks)) if disks else 0
 
     def unknown_disks(self) -> Iterator[tuple[int, list[str]]]:
         """Yield each node whose stacks rely on disks with unknown drives, and their names."""
@@ -237,7 +242,9 @@ class Supply:
         node_id = record.node.node_id
         working = [disk for disk in store.disks if disk.usable and not disk.hung]
         own = classes.disks_for(record.node, working, self.storage_class)
-        self._slots[node_id] = _count_devices(own)
+        # Disks that count separately on one drive keep their stacks, but allow no deeper ones.
+        kept = min(_count_devices(own), self.depth(node_id))
+        self._slots[node_id] = max(_count_physical(own), kept)
         self._disks[node_id] = own if self._slots[node_id] >= self.depth(node_id) else working
         if disks_lacking(record, store):
             self._lacking.add(node_id)
@@ -347,3 +354,7 @@ def supply_for(
 
 def _count_devices(disks: Iterable[DiskStat]) -> int:
     return len({disk.hardware for disk in disks if not disk.draining})
+
+
+def _count_physical(disks: Iterable[DiskStat]) -> int:
+    return len({disk.shared or disk.hardware for disk in disks if not disk.draining})

@@ -19,6 +19,7 @@ from cfs.core.root import commands
 from cfs.core.root.jobs import CURSOR_BYTES_MAX, read_jobs, refuse_duplicate
 from cfs.core.root.records import JobRecord, JobState
 from cfs.fs.root.cluster.audit import AuditLog
+from cfs.fs.root.cluster.health.kinds import FRAGMENTS_TOGETHER
 from cfs.fs.root.cluster.rollout import checks
 from cfs.fs.root.cluster.rollout.agents import Agents
 from cfs.fs.root.cluster.rollout.job import Rollout
@@ -99,8 +100,11 @@ class Rollouts:
         return self._avoided
 
     async def status(self, tolerated: Collection[str]) -> Status:
-        """Return the nodes' heartbeats, and the health apart from some kinds of problems."""
-        return await self._status(tolerated)
+        """Return the nodes' heartbeats, and the health apart from some kinds of problems.
+
+        A restarted node checks its shared drives, which can take hours and endangers no restart.
+        """
+        return await self._status((*tolerated, FRAGMENTS_TOGETHER.name))
 
     def reports(self) -> dict[str, Report]:
         """Return the recent reports of the upgrade agents."""
@@ -135,11 +139,11 @@ class Rollouts:
 
     async def _plan(self, spec: Spec) -> Progress:
         reports = await self._agents.all_reports(self._replica.require().term)
-        status = await self._status(())
+        status = await self.status(())
         tolerated: tuple[str, ...] = ()
         if status.health != "ok":
             tolerated = tuple(sorted(self._tolerable.intersection(status.problem_kinds)))
-            if (await self._status(tolerated)).health != "ok":
+            if (await self.status(tolerated)).health != "ok":
                 raise Refused(f"the cluster is {status.health}: fix what cfs status lists first")
             if not spec.allow_degraded:
                 raise Refused(

@@ -101,6 +101,22 @@ async def test_a_fault_on_a_replaced_disk_is_no_second_loss(stage):
 
 
 @staged(machines=ONE_MACHINE)
+async def test_a_replacement_that_is_too_small_is_not_to_be_replaced_again(stage):
+    stage.is_slow = True
+    stage.fill(0.7)
+    await trio.sleep(1)
+    stage.nodes["s1"].disks[0] = disk("/s1/new", 40, used=1.0, lost_ms=stage.now_ms)
+    full = "disk /s1/new is full: delete something or add a disk"
+    stage.nodes["s1"].store = {"lost_ms": stage.now_ms, "warnings": (full,)}
+    status = await status_of(stage)
+    assert {"disk_missing", "fragments_lost", "disk_complaint"} <= set(status.problem_kinds)
+    (replaced,) = (line for line in status.causes if "meanwhile" in line)
+    assert "lacks some of their data: add a disk, or delete data" in replaced
+    assert sum("/s1/new" in line for line in status.causes) == 1
+    assert "replace" not in str(status.causes)
+
+
+@staged(machines=ONE_MACHINE)
 async def test_a_fault_alone_is_a_cause(stage):
     await find(stage, MISSING)
     status = await status_of(stage)

@@ -200,6 +200,19 @@ async def test_disks_get_devices_of_their_own(stage):
     stage.change_disk("s1", 1, drive="sdb")
 
 
+@promise("fragments_together", machines=((100,) * 3,))
+async def test_drives_are_added_to_a_pool_that_holds_whole_stacks(stage):
+    for number in range(3):
+        stage.change_disk("s1", number, drive=f"sda {number}", shared="sda")
+    await trio.sleep(2)
+    status = await stage.server.status.build()
+    assert (status.health, status.disks_survive) == ("ok", 0)
+    yield "add 2 disks on separate drives"
+    stage.nodes["s1"].disks += [disk("/s1/4"), disk("/s1/5")]
+    for number in range(3):
+        stage.change_disk("s1", number, drive="sda", shared="")
+
+
 @promise("drives_unknown", machines=((100,) * 3,))
 async def test_unknown_drives_are_declared(stage):
     stage.change_disk("s1", drives=())
