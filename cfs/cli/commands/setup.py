@@ -209,6 +209,7 @@ def _report(status: Status, host: str, *, is_new: bool, as_json: bool) -> None:
         as_json=as_json,
         health=status.health,
         problems=status.problems,
+        causes=status.summary,
         s3=s3,
         console=console,
         master_key=master_key,

@@ -114,7 +114,7 @@ def as_plain(cluster: Status) -> dict[str, Any]:
         **({"volume": cluster.volume} if cluster.volume else {}),
         "health": cluster.health,
         "problems": list(cluster.problems),
-        "causes": list(cluster.causes or cluster.problems),
+        "causes": list(cluster.summary),
         "survives": {"storage_nodes": cluster.survives, "metadata_nodes": cluster.meta_survives},
         "survives_disks": disks_survived(cluster),
         "weaker": cluster.weaker,

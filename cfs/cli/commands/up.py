@@ -351,6 +351,7 @@ def _report(
         state=state.absolute(),
         health=status.health,
         problems=status.problems,
+        causes=status.summary,
         trial=test_result,
         console=console,
     )
@@ -643,7 +644,7 @@ def _until_ready(state: Path, new: list[tuple[str, str]]) -> None:
             continue
         if status.health == "ok" or (not new and status.health != "down"):
             return
-        problem = "; ".join(status.problems)
+        problem = "; ".join(status.summary)
         time.sleep(0.2)
     raise DeadlineExceeded(f"the cluster is not ready: {problem}; see {state}/*/log")
 

@@ -110,7 +110,7 @@ class Overview:
         if status.tier is not None:
             yield Text(tier.summary(status.tier))
         yield from (Text(gateways.summary(status, gateway)) for gateway in status.gateways)
-        for line in status.causes or status.problems:
+        for line in status.summary:
             yield styled(f"! {one_line(line)}", "yellow")
         yield from (
             styled(one_line(f"worker {w.name} on {w.node}: {_activity(w)}"), "")

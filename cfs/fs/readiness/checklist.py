@@ -107,7 +107,7 @@ def backup_obstacle(saved: Reader, current: Reader) -> str:
 def _health(facts: Facts) -> Verdict:
     status = facts.status
     if status.health != "ok":
-        return Verdict(Result.FAIL, f"health is {status.health}", "\n".join(status.problems))
+        return Verdict(Result.FAIL, f"health is {status.health}", "\n".join(status.summary))
     count = sum(not node.parent for node in status.map.nodes)
     return Verdict(Result.PASS, f"health is ok, with {count} nodes")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import zip_longest
 
 import msgspec
@@ -96,6 +97,8 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     metadata_replicas: int
     """The fewest replicas that the root group or a shard has been assigned."""
     problems: list[Problem]
+    causes: list[Problem]
+    """The problems condensed to one for each failed disk, node or machine, as in `cfs status`."""
     bytes: dict[str, int]
     nodes: list[Node]
     workers: list[Worker]
@@ -131,7 +134,8 @@ async def get_status(call: Call, _request: Input) -> Status:
         remarks=tolerance.remarks(status),
         weaker=status.weaker,
         metadata_replicas=min((len(group.voters) for group in status.map.groups), default=0),
-        problems=sorted(problems, key=lambda problem: list(Severity).index(problem.severity)),
+        problems=sorted(problems, key=_rank),
+        causes=sorted(_causes(call, status, problems), key=_rank),
         bytes=totals(status),
         nodes=[_node(node, domain, status.leader) for node, domain in with_domains(status)],
         workers=[_worker(call, worker) for worker in status.workers],
@@ -159,6 +163,23 @@ async def list_events(call: Call, _request: Input) -> admin.Events:
 def _problem(call: Call, message: str, kind: Kind) -> Problem:
     shown = message if kind.shown_to_viewers else call.private(message) or kind.fact
     return Problem(kind=kind.name, severity=kind.severity, message=shown, remedy=kind.action)
+
+
+def _causes(call: Call, status: root.Status, problems: list[Problem]) -> Iterator[Problem]:
+    """Yield the condensed lines. One that stands for several problems is as severe as the worst."""
+    if not status.cause_kinds:
+        yield from problems
+        return
+    lines = zip(status.problems, problems, strict=False)
+    absorbed = [problem for line, problem in lines if line not in status.causes]
+    for line, kind in zip(status.causes, status.cause_kinds, strict=True):
+        cause = _problem(call, line, _KINDS.get(kind, _UNKNOWN))
+        worst = cause if line in status.problems else min([cause, *absorbed], key=_rank)
+        yield msgspec.structs.replace(cause, severity=worst.severity)
+
+
+def _rank(problem: Problem) -> int:
+    return list(Severity).index(problem.severity)
 
 
 def _node(status: root.NodeStatus, domain: str, leader: int) -> Node:

@@ -48,9 +48,7 @@ def test_the_manual_lists_every_route_under_its_role():
         assert f"`{route.path.removeprefix(PREFIX)}`" in cell
 
 
-@pytest.mark.parametrize(("role", "mentions"), [("viewer", 0), ("operator", 9)])
-def test_error_messages_with_file_names_are_hidden_from_viewers(role, mentions):
-    text = "cannot read /payroll"
+def status_with(**fields):
     cluster_map = ClusterMap(
         epoch=1,
         cluster_id=b"",
@@ -63,17 +61,36 @@ def test_error_messages_with_file_names_are_hidden_from_viewers(role, mentions):
         groups=(),
         placement=(),
     )
+    totals = {"logical_bytes": 0, "inodes": 0, "inline_bytes": 0}
+    return root.Status(map=cluster_map, leader=1, nodes=(), health="ok", **totals, **fields)
+
+
+def test_a_cause_is_one_line_with_the_severity_of_its_worst_effect():
+    status = status_with(
+        problems=("a disk failed", "data is lost", "a note"),
+        problem_kinds=("disk_complaint", "data_unreadable", "device_shared"),
+        causes=("a disk failed; meanwhile data is lost", "a note"),
+        cause_kinds=("disk_complaint", "device_shared"),
+    )
+    cluster = Mock(status=AsyncMock(return_value=status))
+    call = Call(cluster=cluster, token=Mock(role="operator"), secret="", actor=Actor())
+    reply = trio.run(health.get_status, call, Input())
+    assert [(each.message, each.severity) for each in reply.causes] == [
+        ("a disk failed; meanwhile data is lost", "critical"),
+        ("a note", "info"),
+    ]
+    assert len(reply.problems) == 3
+
+
+@pytest.mark.parametrize(("role", "mentions"), [("viewer", 0), ("operator", 11)])
+def test_error_messages_with_file_names_are_hidden_from_viewers(role, mentions):
+    text = "cannot read /payroll"
     service = gateways.ServiceReport(protocol="smb", listen="", error=text)
-    status = root.Status(
-        map=cluster_map,
-        leader=1,
-        nodes=(),
-        logical_bytes=0,
-        inodes=0,
-        inline_bytes=0,
-        health="ok",
+    status = status_with(
         problems=(text, text),
         problem_kinds=("job_failed", "of_a_later_release"),
+        causes=(text, f"{text}; meanwhile"),
+        cause_kinds=("job_failed", "of_a_later_release"),
         workers=(WorkerStatus(name="w", node="n", state=text, last_error=text),),
         gateways=(gateways.GatewayStatus(name="g", state="up", services=(service,), error=text),),
     )

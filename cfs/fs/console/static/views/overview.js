@@ -70,8 +70,8 @@ export function render({ status, data: { samples = [], events } = {} }) {
   return [
     banner(tone, `The cluster ${text}`, tolerance(status),
       status.primary && ` This site is a read-only secondary of ${status.primary}.`),
-    status.problems.length > 0 &&
-      card("Problems and what to do", h("ul.problems", status.problems.map(problem))),
+    status.causes.length > 0 &&
+      card("Problems and what to do", h("ul.problems", status.causes.map(problem))),
     figures(status),
     charts(samples),
     events && card("Recent events", h("ul.events", events.slice(-EVENTS_SHOWN).reverse().map(event))),
