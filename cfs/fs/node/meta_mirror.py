@@ -102,6 +102,10 @@ class MetaMirror:
         """Return the number of complete copies, for the heartbeat."""
         return {} if self._mirror is None else {"mirror_copies": len(self._mirror.complete)}
 
+    def may_be_behind(self) -> bool:
+        """Return whether a data disk may have later changes, whose file data looks like garbage."""
+        return self._mirror is not None and self._mirror.may_be_behind
+
     async def scrub(self, *, repair: bool) -> tuple[str, bool]:
         """Verify the copies and the small files; return any damage, and whether it is repaired."""
         if (mirror := self._mirror) is None or self._host is None or not self._wanted(self._host):

@@ -6,7 +6,7 @@ pool, the RPC server with `handlers`, then `run`.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from types import MappingProxyType
 
@@ -70,6 +70,7 @@ class RootServer:
         links: Links | None = None,
         number: Number = plain_session_number,
         outgrown: Mapping[tuple[str, str], str] = MappingProxyType({}),
+        may_be_behind: Callable[[], bool] = lambda: False,
         is_main: bool = False,
     ) -> None:
         self.detector = detector = Detector(limits)
@@ -101,7 +102,7 @@ class RootServer:
             self.namespace,
             data=data,
             scrub_days=scrub_days,
-            held=self._is_arriving,
+            held=lambda: self._is_arriving() or may_be_behind(),
         )
         self.backups = Backups(runtime, self.namespace, access.reviews)
         self.sites = self._sites(runtime, links, data, access)

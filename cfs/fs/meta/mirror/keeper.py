@@ -3,6 +3,7 @@
 * A start first completes the node's log from a copy that has more of it. It then resumes the copies
   that equal the node's state, before anything is acknowledged, so a restart opens no gap.
 * A new copy is read back and replayed before any of its frames says that it is complete.
+* While a newer copy cannot be ruled out, the node serves, but no file data may be deleted.
 
 All methods block, and one thread at a time calls them.
 """
@@ -123,6 +124,9 @@ class Mirror:
         self._files: NodeFiles | None = None
         self._task: Iterator[None] | None = None
         self._kept: list[Path] = []
+        self._suspects: set[DataDisk] = set()
+        """The disks that had a copy which may be newer, when they were last searched."""
+        self._doubt = ""
         self._source_damage = ""
         self._copy_damage: dict[Copy, str] = {}
 
@@ -130,6 +134,11 @@ class Mirror:
     def complete(self) -> list[Path]:
         """The disks that hold a complete, current copy without known damage. Never blocks."""
         return sorted({copy.disk.path for copy in self._sound()})
+
+    @property
+    def may_be_behind(self) -> bool:
+        """Whether a data disk may have later changes than the node. Never blocks."""
+        return bool(self._doubt)
 
     def open_log(self, open_log: Callable[[Directory], _T]) -> _T:
         """Open the log, after restoring what its disk has lost or damaged. Raises Corrupt."""
@@ -185,6 +194,8 @@ class Mirror:
             f"cfs node restore-meta, or give it up with cfs node discard-mirror {quoted(path)}"
             for path in self._kept
         ]
+        if self._doubt:
+            problems.append(f"no space is freed, because {self._doubt}")
         if not need.wanted or not self._survey.disks:
             return problems
         if not self._copies.current and (failed := self._survey.failures()):
@@ -337,11 +348,40 @@ class Mirror:
             is_busy=is_busy,
         )
         self._kept = [path for path, verdict in verdicts.items() if verdict is Verdict.UNKNOWN]
+        self._follow_suspects(verdicts)
+        self._doubt = self._find_doubt(need)
         for effect in self._machine.step(observed):
             self._apply(effect, live, {d.path: disk for disk, d in disks.items() if d.is_listed})
         if self._continue_after([copy.ending.run for _, copy in self._survey.readable()]):
             self._history.renumber(self._copies.run)
         self._save_history(need)
+
+    def _follow_suspects(self, verdicts: Mapping[Path, Verdict]) -> None:
+        self._suspects = set(filter(self._survey.is_absent, self._suspects)) | {
+            found.disk
+            for path, found in self._survey.found.items()
+            if verdicts[path] in (Verdict.NEWER, Verdict.UNKNOWN)
+            if path.suffix != REJECTED and not found.is_foreign
+        }
+
+    def _find_doubt(self, need: Need) -> str:
+        """Return the reason why the node may have gone back in time unnoticed, and the remedy.
+
+        A lost history had as many copies as are wanted, so fewer unseen disks cannot hide them all,
+        unless no other disk can hold a copy.
+        """
+        if not need.wanted:
+            return ""
+        unseen = self._survey.unseen()
+        if len(unseen) < need.wanted and self._sound():
+            unseen = []
+        if away := {*unseen, *filter(self._survey.is_absent, self._suspects)}:
+            paths = " and ".join(sorted(quoted(disk.path) for disk in away))
+            return (
+                f"{paths} may have later metadata than this node: mount each such disk, or run "
+                "cfs node replace-disk if it has failed"
+            )
+        return "a kept copy may have later metadata than this node" if self._suspects else ""
 
     def _apply(
         self, effect: machine.Effect, live: dict[str, Copy], disks: dict[str, DataDisk]

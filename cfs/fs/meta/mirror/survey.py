@@ -57,6 +57,8 @@ class Found(NamedTuple):
     reason: str = "it may have changes that this node lacks"
     is_lasting: bool = True
     """Whether another read would give the same result."""
+    is_foreign: bool = False
+    """Whether it is known to be the copy of another process."""
 
 
 class Survey:
@@ -74,6 +76,7 @@ class Survey:
         self._listed: Collection[tuple[str, str]] = ()
         self._devices: dict[DataDisk, Device] = {}
         self._absent: dict[DataDisk, str] = {}
+        self._searched: set[DataDisk] = set()
         self._written: dict[str, Copy] = {}
         self._children: set[int] = set()
 
@@ -92,6 +95,7 @@ class Survey:
             if name not in self._listed and not holds:
                 self._devices.pop(disk, None)
                 self._absent.pop(disk, None)
+                self._searched.discard(disk)
                 self.disks.pop(name).close()
         self.found = {each.path: each for each in found}
 
@@ -131,6 +135,15 @@ class Survey:
         """Return the paths of the listed disks and of some others, by id."""
         return {disk.disk_id: str(disk.path) for disk in also} | dict(self._listed)
 
+    def unseen(self) -> list[DataDisk]:
+        """Return the listed disks whose copies this run has never been able to look for."""
+        listed = (self.disks[name] for name in self._listed)
+        return [disk for disk in listed if disk not in self._searched]
+
+    def is_absent(self, disk: DataDisk) -> bool:
+        """Return whether a disk is still of concern, but could not be searched this time."""
+        return disk in self._absent
+
     def failures(self) -> list[str]:
         """Describe the listed disks that cannot take a copy now."""
         errors = (
@@ -150,6 +163,7 @@ class Survey:
             self._absent[disk] = describe(error)
             return []
         self._absent.pop(disk, None)
+        self._searched.add(disk)
         live = {copy.path.stem for copy in self._copies.current}
         found = []
         for path in (disk.path / DIRECTORY / name for name in names):
@@ -160,7 +174,7 @@ class Survey:
             elif node is not None and node not in members.known and not self._owner.parent:
                 verdict = Verdict.OLDER if node in self._children else Verdict.UNKNOWN
                 reason = f"the cluster has no metadata node {node}"
-                found.append(Found(disk, path, 0, verdict=verdict, reason=reason))
+                found.append(Found(disk, path, 0, verdict=verdict, reason=reason, is_foreign=True))
         return found
 
     def _names(self, disk: DataDisk) -> list[str]:
@@ -189,7 +203,8 @@ class Survey:
         try:
             header = Header.read(file)
             if header.owner != self._owner:
-                return found._replace(reason="it belongs to another cluster or node")
+                reason = "it belongs to another cluster or node"
+                return found._replace(reason=reason, is_foreign=True)
             return found._replace(readable=read_ending(file, header, key.key))
         except Empty:
             return found._replace(verdict=Verdict.PARTIAL)

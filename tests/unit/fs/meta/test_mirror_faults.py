@@ -1,6 +1,7 @@
 """The mirror deletes nothing without evidence, and a restore claims nothing without proof."""
 
 import errno
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -389,7 +390,7 @@ def test_a_newer_copy_survives_restarts_of_the_node_without_its_disk(level):
     mount(machine, "abc")
     if level == OLD:
         machine.tend()
-        assert len(machine.problems()) == 2
+        assert [" is kept" in text for text in machine.problems()] == [True, True, False]
     else:
         with pytest.raises(MustRestore):
             machine.tend()
@@ -417,6 +418,90 @@ def test_a_copy_under_a_later_master_key_stops_the_node():
     with pytest.raises(MustRestore, match=r"or its master\.key is damaged"):
         machine.start()
     assert_restores(machine)
+
+
+@BOTH_LEVELS
+@pytest.mark.parametrize("late", ["ab", "abcd"])
+def test_nothing_is_collected_while_the_disks_that_are_away_may_have_a_newer_copy(level, late):
+    machine = mirrored("abcd", level)
+    snapshot = machine.snapshot()
+    machine.work(3)
+    machine.revert(snapshot)
+    mount(machine, late, is_mounted=False)
+    for _ in range(2):  # the second start resumes copies of the node's own
+        machine.restart()
+        assert machine.mirror.may_be_behind
+        machine.work(9)
+        machine.tend()
+        assert machine.mirror.may_be_behind
+        assert "no space is freed, because /srv/a and /srv/b " in machine.problems()[0]
+    mount(machine, "a")
+    with suppress(MustRestore):
+        machine.tend()
+    assert machine.mirror.may_be_behind
+
+
+@pytest.mark.parametrize("remedy", ["mount", "give up"])
+def test_collection_goes_on_once_the_other_disks_cannot_hide_all_copies(remedy):
+    machine = mirrored("abcd")
+    mount(machine, "ab", is_mounted=False)
+    machine.restart()
+    machine.tend()
+    assert machine.mirror.may_be_behind
+    if remedy == "mount":
+        mount(machine, "a")
+    else:
+        del machine.listed["a"]
+    machine.tend()
+    assert not machine.mirror.may_be_behind
+    assert machine.problems() == []
+
+
+def test_disks_that_fail_under_a_running_node_or_one_at_a_start_do_not_stop_collection():
+    machine = mirrored("abcd")
+    mount(machine, "a", is_mounted=False)
+    machine.restart()
+    machine.tend()
+    assert not machine.mirror.may_be_behind
+    mount(machine, "bc", is_mounted=False)
+    machine.work()
+    machine.tend()
+    assert not machine.mirror.may_be_behind
+
+
+def test_nothing_is_collected_while_the_only_disk_that_can_hold_a_copy_is_away():
+    machine = Machine(1, "ab")
+    machine.disks["b"].hardware = Device(machine.drives, is_ssd=False, size_bytes=1 << 40)
+    mount(machine, "a", is_mounted=False)
+    machine.restart()
+    machine.tend()
+    assert machine.mirror.may_be_behind
+    machine.wanted = 0
+    machine.tend()
+    assert not machine.mirror.may_be_behind
+
+
+def test_nothing_is_collected_until_a_copy_that_cannot_be_judged_is_discarded():
+    machine = mirrored()
+    snapshot = machine.snapshot()
+    machine.replace_key()
+    machine.tend()
+    machine.now_s += 5
+    machine.revert(snapshot._replace(key=snapshot.key._replace(since_s=machine.now_s)))
+    *others, (last_disk, last_name) = files_of(machine)
+    machine.start()
+    assert machine.mirror.may_be_behind
+    machine.tend()
+    for disk, name in others:
+        machine.disks[disk].remove(name)
+    for is_mounted in (False, True):
+        mount(machine, last_disk, is_mounted=is_mounted)
+        machine.tend()
+        assert machine.mirror.may_be_behind
+        assert machine.problems()[-1].startswith("no space is freed")
+    machine.disks[last_disk].remove(last_name)
+    machine.tend()
+    assert not machine.mirror.may_be_behind
 
 
 def test_a_node_that_is_reverted_with_its_memory_does_not_overwrite_its_copies():
