@@ -101,6 +101,11 @@ class Store(MemoryStore):
         super().write(changes := list(changes), sync=sync)
         self.flipped -= {key for key, _ in changes}
 
+    def revert(self, pairs):
+        """Take earlier contents in place, as when the file is overwritten under its node."""
+        gone = dict.fromkeys(self.contents().keys() - pairs.keys())
+        super().write((gone | pairs).items(), sync=True)
+
     def view(self):
         return self
 

@@ -54,7 +54,7 @@ class Readable(NamedTuple):
 
     def matches(self, groups: Mapping[bytes, bytes]) -> bool:
         """Return whether a store has these group records before or after the last write."""
-        return groups in (self.last_write.groups, _groups_after(self.last_write))
+        return groups in (self.last_write.groups, groups_after(self.last_write))
 
 
 def read_ending(file: Reader, header: Header, master_key: bytes) -> Readable:
@@ -77,7 +77,7 @@ def read_ending(file: Reader, header: Header, master_key: bytes) -> Readable:
     ending = Ending(
         run=last.position[0],
         certain=Mark(applied_of(last_write.groups or {}), certain),
-        possible=Mark(applied_of(_groups_after(last_write)), possible),
+        possible=Mark(applied_of(groups_after(last_write)), possible),
         is_complete=last.is_complete,
         tail=cipher.tail(file, end),
     )
@@ -105,6 +105,12 @@ def applied_of(groups: Mapping[bytes, bytes]) -> dict[int, int]:
     }
 
 
+def groups_after(write: StateChanges) -> dict[bytes, bytes]:
+    """Return the group records that a write to the state store leaves."""
+    changed = {key: value for key, value in write.changes if key.startswith(META_PREFIX)}
+    return {key: value for key, value in {**(write.groups or {}), **changed}.items() if value}
+
+
 def _last_log_writes(backward: Iterable[Frame]) -> dict[LogEnd, LogWrite]:
     """Return the last two writes by their ends, without what a later truncation has removed."""
     sizes: dict[str, int] | None = None
@@ -121,8 +127,3 @@ def _last_log_writes(backward: Iterable[Frame]) -> dict[LogEnd, LogWrite]:
                 if len(writes) > 1:
                     break
     return writes
-
-
-def _groups_after(write: StateChanges) -> dict[bytes, bytes]:
-    changed = {key: value for key, value in write.changes if key.startswith(META_PREFIX)}
-    return {key: value for key, value in {**(write.groups or {}), **changed}.items() if value}

@@ -40,7 +40,7 @@ from cfs.fs.meta.mirror.copy_format import (
 from cfs.fs.meta.mirror.ending import Readable, applied_of
 from cfs.fs.meta.mirror.history import History
 from cfs.fs.meta.mirror.replay import Replay
-from cfs.fs.meta.mirror.sources import MirroredLog, MirroredStore
+from cfs.fs.meta.mirror.sources import MirroredLog, MirroredStore, Reverted
 from cfs.fs.meta.mirror.survey import MasterKey, Members, Survey
 from cfs.net.log import LOG
 from cfs.net.ports import Entropy, WallClock
@@ -177,6 +177,7 @@ class Mirror:
     def tend(self, need: Need) -> bool:
         """Take one step, and return whether another should follow at once. Raises MustRestore."""
         self._look()
+        self._require_own_state()
         self._follow_key()
         self._step(need, is_busy=self._task is not None)
         self._send_files()
@@ -313,6 +314,15 @@ class Mirror:
 
     def _sound(self) -> list[Copy]:
         return [c for c in self._copies.current if c.is_complete and c not in self._copy_damage]
+
+    def _require_own_state(self) -> None:
+        """Stop a node whose state has gone back, before it serves or deletes much on that basis."""
+        if self._sound():
+            try:
+                self.store.require_not_reverted()
+            except Reverted as error:
+                self._source_damage = str(error)
+                raise MustRestore(self._source_text()) from error
 
     def _follow_key(self) -> None:
         """Let the new master key open the copies at once, since their renewal may take long."""

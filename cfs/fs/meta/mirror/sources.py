@@ -15,6 +15,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from typing import Any
 
+import lmdb
+
 from cfs.core.errors import Corrupt, NoSpace
 from cfs.core.kv import ViewableStore
 from cfs.core.mirror.lineage import NO_LOG, LogEnd
@@ -22,7 +24,7 @@ from cfs.fs.disk.port import Directory, File
 from cfs.fs.disk.real import RealFile
 from cfs.fs.meta.mirror.copies import Copies, Copy, Receipt
 from cfs.fs.meta.mirror.copy_format import LogSizes, LogWrite, Record, StateChanges
-from cfs.fs.meta.mirror.ending import applied_of
+from cfs.fs.meta.mirror.ending import applied_of, groups_after
 from cfs.fs.meta.mirror.replay import Replay, segment_reader
 from cfs.fs.meta.state.group_record import META_PREFIX
 from cfs.fs.meta.state.snapshot import check_digest
@@ -33,6 +35,10 @@ STRAY_KEYS = 100
 """A repair gives up after it has removed this many keys that damage has made up."""
 _SEGMENT = "wal-"
 _BEYOND_ALL_KEYS = b"\xff" * 512
+
+
+class Reverted(Corrupt):
+    """The error raised when the state store has lost writes while it was open."""
 
 
 class MirroredLog:
@@ -229,6 +235,8 @@ class MirroredStore:
 
     The copies get a write before the store does. After a crash they can therefore differ from it
     only in the keys of their last write, which `resend` sends again.
+
+    Raises Reverted instead of sending anything that rests on a store which has gone back in time.
     """
 
     def __init__(self, store: ViewableStore, copies: Copies) -> None:
@@ -236,6 +244,9 @@ class MirroredStore:
         self._copies = copies
         self._lock = threading.RLock()
         self._changed: list[set[bytes]] = []
+        self._written = self.groups()
+        """The group records that the store must have."""
+        self._is_reverted = False
         self.get, self.scan, self.view = store.get, store.scan, store.view
         self.bytes_used, self.is_low, self.close = store.bytes_used, store.is_low, store.close
 
@@ -246,14 +257,30 @@ class MirroredStore:
             for keys in self._changed:
                 keys.update(key for key, _ in changes)
             if not self._copies.current:
-                self._store.write(changes, sync=sync)
+                self._write(changes, sync=sync)
                 return
-            self._copies.wait(self._copies.send(StateChanges(changes, self.groups())))
+            self.require_current()
+            self._copies.wait(self._copies.send(StateChanges(changes, self._written)))
+            self.require_current()  # the write would hide a reversion during that wait
             try:
-                self._store.write(changes, sync=True)
+                self._write(changes, sync=True)
             except NoSpace:
                 self.resend(key for key, _ in changes)
                 raise
+
+    def require_current(self) -> None:
+        """Raise Reverted if the store has ever lacked its last write, or Corrupt for damage."""
+        with self._lock:
+            self._is_reverted = self._is_reverted or self.groups() != self._written
+            if self._is_reverted:
+                raise Reverted("its state has lost changes while the node was running")
+
+    def require_not_reverted(self) -> None:
+        """Raise Reverted as `require_current` does, but leave other damage to a repair."""
+        with suppress(Corrupt, lmdb.Error):
+            self.require_current()
+        if self._is_reverted:
+            self.require_current()
 
     def groups(self) -> dict[bytes, bytes]:
         """Return the group records, whose indexes and digests identify the store's contents."""
@@ -262,7 +289,8 @@ class MirroredStore:
     def resend(self, keys: Iterable[bytes], targets: tuple[Copy, ...] | None = None) -> None:
         """Send the store's values of some keys, and its group records."""
         with self._lock:
-            record = StateChanges([(key, self._store.get(key)) for key in keys], self.groups())
+            record = StateChanges([(key, self._store.get(key)) for key in keys], self._written)
+            self.require_current()
             self._copies.wait(self._copies.send(record, targets))
 
     def fill(self, targets: tuple[Copy, ...]) -> Iterator[None]:
@@ -293,6 +321,7 @@ class MirroredStore:
         """Write a copy's records where they differ and have not `changed` since. Raises Corrupt."""
         for batch in replay.records():
             with self._lock:
+                self.require_not_reverted()
                 if wrong := [(k, v) for k, v in batch if k not in changed and not self._has(k, v)]:
                     self._store.write(wrong, sync=True)
             yield
@@ -303,6 +332,10 @@ class MirroredStore:
                 yield
             else:
                 raise Corrupt(f"group {group} has too many damaged keys")
+
+    def _write(self, changes: list[tuple[bytes, bytes | None]], *, sync: bool) -> None:
+        self._store.write(changes, sync=sync)
+        self._written = groups_after(StateChanges(changes, self._written))
 
     def _remove_stray_key(self, group: int, changed: set[bytes]) -> bool:
         """Check a group, and remove a damaged key. All keys of the copy are intact by now."""

@@ -16,6 +16,7 @@ from cfs.fs.meta.mirror import history, replay
 from cfs.fs.meta.mirror.copy_format import HEADER_BYTES
 from cfs.fs.meta.mirror.keeper import MustRestore
 from cfs.fs.meta.mirror.survey import Members
+from cfs.fs.meta.state.group_record import meta_key
 from tests.sim.mirror import oracle
 from tests.sim.mirror.machine import GROUP, SLOT, Machine, _position
 from tests.sim.mirror.story import tiny_pieces
@@ -515,6 +516,53 @@ def test_a_node_that_is_reverted_with_its_memory_does_not_overwrite_its_copies()
     with pytest.raises(MustRestore):
         machine.tend()
     assert files_of(machine) == files
+
+
+@pytest.mark.parametrize("finder", ["flush", "tend", "repair", "renewal"])
+def test_a_state_that_goes_back_under_a_running_node_stops_it_and_spoils_no_copy(finder):
+    machine = mirrored()
+    old = machine.store.contents()
+    machine.work(3)
+    if finder == "renewal":
+        machine.now_s += RENEW_S + 1
+        machine.mirror.tend(machine.need)
+    machine.store.revert(old)
+    machine.write()
+    if finder == "flush":
+        with pytest.raises(Corrupt, match="has lost changes"):
+            machine.flush()
+    elif finder == "repair":
+        with pytest.raises(Corrupt):
+            list(machine.mirror.repair())
+    elif finder == "renewal":
+        list(machine.mirror._task)
+    with pytest.raises(MustRestore, match=r"has lost changes.*cfs node restore-meta"):
+        machine.tend()
+    assert machine.store.contents() == old
+    with pytest.raises((MustRestore, Corrupt)):
+        machine.restart()
+    assert_restores(machine)
+
+
+def test_a_state_that_goes_back_while_the_copies_get_a_write_does_not_get_that_write(monkeypatch):
+    machine = mirrored()
+    old = machine.store.contents()
+    machine.work(3)
+    machine.write()
+    monkeypatch.setattr(machine.mirror._copies, "wait", lambda _: machine.store.revert(old))
+    with pytest.raises(Corrupt, match="has lost changes"):
+        machine.flush()
+    assert machine.store.contents() == old
+    assert_restores(machine)
+
+
+def test_a_damaged_group_record_is_repaired_and_not_taken_for_a_reversion():
+    machine = mirrored()
+    machine.store.flipped.add(meta_key(GROUP))
+    machine.tend()
+    assert machine.scrub()
+    machine.work()
+    assert_whole(machine)
 
 
 def test_the_node_starts_once_the_newer_copies_are_discarded():
