@@ -11,6 +11,8 @@ import pytest
 from cfs.cli.commands.up import free_port
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.meta.mirror.copy_format import files_on
+from cfs.fs.node import processes
+from cfs.fs.root.storage.segments.collector import HELD
 from tests.system import redundancy
 from tests.system.cluster import cfs, paused, run, until
 from tests.system.conftest import running
@@ -230,6 +232,37 @@ def test_a_reverted_node_stops_until_its_newer_mirror_is_discarded(tmp_path, new
         assert "cfs node restore-meta" in output
         assert "peers" not in output
         assert "restore-meta" in cfs("node", "rebuild-meta", "--dir", meta, check=False).stderr
+
+
+@pytest.mark.acceptance
+def test_an_unknown_copy_stops_the_collector_and_an_overwritten_state_the_node(tmp_path, new_disk):
+    def is_held():
+        rows = json.loads(admin(cluster, "jobs", "--workers", "--json").stdout)
+        return any(row["name"] == "collector" and row["progress"] == HELD for row in rows)
+
+    disks = [new_disk() for _ in range(2)]
+    with running(tmp_path, *OPTIONS, *as_options(disks)) as cluster:
+        wait_for_mirror(cluster, 2)
+        meta = cluster.state / "meta1"
+        with paused(cluster.pid("meta1")):
+            earlier = (meta / "state/data.mdb").read_bytes()
+        write_durably(cluster.mount / "file", SECRET.encode() * 50_000)
+
+        assert not is_held()
+        unknown = files_on(disks[0])[0].with_name("1-0.current")
+        unknown.write_bytes(b"damaged" * 2000)
+        until(is_held, seconds=WAIT_S, what="the collector waits")
+        cfs("node", "discard-mirror", unknown, "--yes")
+        until(lambda: not is_held(), seconds=WAIT_S, what="the collector goes on")
+
+        state = meta / "state/data.mdb"
+        until(lambda: state.read_bytes() != earlier, seconds=WAIT_S, what="a flush")
+        with paused(cluster.pid("meta1")), state.open("r+b") as file:
+            file.write(earlier)
+        until(lambda: not processes.running(meta), seconds=WAIT_S, what="the node stops")
+        restore_meta(cluster, lose_system_disk(cluster, disks), disks)
+        cluster.up(*as_options(disks))
+        assert (cluster.mount / "file").read_bytes() == SECRET.encode() * 50_000
 
 
 @pytest.mark.acceptance
