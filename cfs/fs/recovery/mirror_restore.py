@@ -32,7 +32,10 @@ from cfs.fs.recovery.mirror_choice import Choice, Chooser
 from cfs.fs.recovery.quorum import open_survivor
 
 UNFINISHED = "restoring"
-"""An empty file that marks the directory of an unfinished restore, which may be emptied."""
+"""An empty file that marks the directory of an unfinished restore, which may be emptied.
+
+A directory with `MEMBER` holds a whole node, even if an interruption has left the mark in it.
+"""
 
 
 class Restored(NamedTuple):
@@ -80,11 +83,12 @@ def restore(
         has_peers = sum(node.is_meta_node for node in cluster_map.nodes) > 1
         if doubts and has_peers:
             _distrust_logs(choices)
-        write_whole(directory / MEMBER, main.replay.files.files[MEMBER], mode=0o644)
         if doubts and not has_peers:  # the storage nodes may know later sessions and epochs
-            with open_survivor(home) as survivor:
+            with open_survivor(home, main_id) as survivor:
                 survivor.make_sole_voter()
+        write_whole(directory / MEMBER, main.replay.files.files[MEMBER], mode=0o644)
     except BaseException:
+        (directory / MEMBER).unlink(missing_ok=True)  # first, so that no part of a node can start
         _clear(directory)
         raise
     for choice in choices.values():
@@ -140,7 +144,7 @@ def _empty(directory: Path) -> None:
     """Create the directory, or remove an unfinished restore from it. Raises Refused."""
     directory.parent.mkdir(parents=True, exist_ok=True, mode=0o755)
     directory.mkdir(mode=0o700, exist_ok=True)
-    if (directory / UNFINISHED).exists():
+    if (directory / UNFINISHED).exists() and not (directory / MEMBER).exists():
         _clear(directory)
     if any(path.name != "lost+found" for path in directory.iterdir()):
         raise Refused(f"{directory} is not empty: move it away, or choose another --dir")

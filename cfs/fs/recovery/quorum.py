@@ -77,9 +77,12 @@ class Survivor:
 
 
 @contextmanager
-def open_survivor(node_directory: NodeDirectory) -> Iterator[Survivor]:
-    """Open the metadata of all processes of a stopped node. Raises Refused, Corrupt."""
-    paths = {node_directory.membership().node_id: node_directory.path}
+def open_survivor(node_directory: NodeDirectory, main_id: int = 0) -> Iterator[Survivor]:
+    """Open the metadata of all processes of a stopped node. Raises Refused, Corrupt.
+
+    `main_id` is the id of a node whose directory has no membership yet.
+    """
+    paths = {main_id or node_directory.membership().node_id: node_directory.path}
     nodes: dict[int, Node] = {}
     for process in process_directories(node_directory.path):
         if process.load_map() is None and (process.path / "wal").exists():

@@ -132,7 +132,7 @@ class Machine:
     def changes(self):
         keys = {b"\0\1%s%d" % (SECRET, self.random.randrange(60)) for _ in range(8)}
         values = (None, SECRET + self.random.randbytes(40), SECRET)
-        record = GroupRecord(1, 1, self.index, 1, CONFIG, b"")
+        record = GroupRecord(levels.newest(), 1, self.index, 1, CONFIG, b"")
         changes = [(key, self.random.choice(values)) for key in sorted(keys)]
         return [*changes, (meta_key(1), encode_group(record))]
 
@@ -523,6 +523,24 @@ def test_a_restore_refuses_what_could_lose_data(machine, tmp_path):
     (machine.restored / "wal").mkdir(parents=True)
     (machine.restored / mirror_restore.UNFINISHED).touch()
     mirror_restore.restore(machine.restored, machine.disks, machine.home.master_key())
+
+
+def test_a_restore_becomes_a_node_only_after_its_hold_and_is_then_never_emptied(machine):
+    a, b, c = machine.disks
+    restored, key = NodeDirectory(machine.restored), machine.home.master_key()
+    was_node = []
+    hold = mock.Mock(side_effect=lambda: was_node.append(restored.exists()))
+    with (
+        mock.patch.object(Survivor, "make_sole_voter", hold),
+        mock.patch.object(Chooser, "settle", side_effect=KeyboardInterrupt),
+        pytest.raises(KeyboardInterrupt),
+    ):
+        mirror_restore.restore(restored.path, [a, c], key, lost_disks=[b], accept_loss=True)
+    assert was_node == [False]
+    assert (restored.path / mirror_restore.UNFINISHED).exists()
+    with pytest.raises(Refused, match="is not empty"):
+        mirror_restore.restore(restored.path, machine.disks, key)
+    assert restored.membership() == machine.home.membership()
 
 
 def test_golden_bytes_and_a_later_version(tmp_path, monkeypatch):
