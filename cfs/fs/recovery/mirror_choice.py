@@ -73,9 +73,13 @@ class Chooser:
         newest_s = max((copy.last.time_s for copy in self._copies), default=0)
         for locked in self._locked:
             if not self._copies or ((locked.created_s or 0) > newest_s and not accept_loss):
+                otherwise = (
+                    "; if this is that key, the node has since run with an earlier or wrong one: "
+                    "give up the changes of that time with --accept-loss"
+                )
                 raise Refused(
                     f"this master key does not open {locked.path}: use the key that was saved "
-                    "last, after any cfs key replace-master"
+                    f"last, after any cfs key replace-master{otherwise * bool(self._copies)}"
                 )
         if not self._copies:
             advice = f"if the cluster has other machines, run cfs node join; otherwise {_ADD_DISKS}"

@@ -518,6 +518,21 @@ def test_a_node_that_is_reverted_with_its_memory_does_not_overwrite_its_copies()
     assert files_of(machine) == files
 
 
+def test_a_restore_with_the_right_key_explains_the_copies_that_were_made_under_a_wrong_one():
+    machine = mirrored()
+    machine.now_s += 5
+    machine.key = machine.key._replace(key=bytes(32), since_s=machine.now_s)
+    machine.restart()
+    machine.tend()
+    assert machine.mirror.may_be_behind
+    with pytest.raises(Refused, match=r"earlier or wrong one.*--accept-loss"):
+        machine.choose()
+    with pytest.raises(Refused, match=r"replace-master$"):
+        machine.choose(key=b"x" * 32)
+    machine.restore(accept_loss=True)
+    assert oracle.on_system_disk(machine) == changes_of(machine)
+
+
 @pytest.mark.parametrize("finder", ["flush", "tend", "repair", "renewal"])
 def test_a_state_that_goes_back_under_a_running_node_stops_it_and_spoils_no_copy(finder):
     machine = mirrored()
