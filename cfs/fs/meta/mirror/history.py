@@ -45,6 +45,10 @@ class History:
             self._saved = decode(file.read())
         self.runs, self.disks = self._saved.runs, self._saved.disks
 
+    def as_files(self) -> dict[str, bytes]:
+        """Return the file as it was last stored, whatever has happened to it since."""
+        return {FILE_NAME: encode(self._saved)} if self._saved.runs else {}
+
     def begin(self, run: Run) -> None:
         """Add the present run."""
         self.runs = [*self.runs, run][-RUNS_MAX:]

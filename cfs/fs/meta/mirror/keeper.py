@@ -338,7 +338,7 @@ class Mirror:
     def _send_files(self) -> None:
         if (contents := self._home.files()) is not None and self._copies.current:
             holders = {copy.disk for copy in self._copies.current}
-            files = NodeFiles(contents, self._survey.paths(also=holders))
+            files = NodeFiles(contents | self._history.as_files(), self._survey.paths(also=holders))
             if files != self._files:
                 self._copies.wait(self._copies.send(files))
                 self._files = files

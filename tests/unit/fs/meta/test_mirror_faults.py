@@ -571,6 +571,23 @@ def test_a_state_that_goes_back_while_the_copies_get_a_write_does_not_get_that_w
     assert_restores(machine)
 
 
+def test_the_copies_do_not_follow_a_record_of_the_runs_that_goes_back():
+    machine = mirrored()
+    earlier = machine.history.read()
+    machine.now_s += 5
+    machine.restart()
+    mount(machine, "a", is_mounted=False)
+    machine.work()
+    machine.history.write(earlier)
+    machine.tend()
+    machine.work()
+    assert_restores(machine, "bc", lost="a", accept_loss=True)
+    mount(machine, "a")
+    machine.start()
+    machine.list_all()
+    assert_whole(machine)
+
+
 def test_a_damaged_group_record_is_repaired_and_not_taken_for_a_reversion():
     machine = mirrored()
     machine.store.flipped.add(meta_key(GROUP))
