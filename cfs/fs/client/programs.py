@@ -28,6 +28,8 @@ from cfs.net.log import LOG
 Program = int | None
 CURRENT: ContextVar[int] = ContextVar("program")
 """The program whose request the running task serves."""
+USER: ContextVar[meta.Caller | None] = ContextVar("user", default=None)
+"""The user behind that request, if the kernel has checked it; see `meta.Mutate.users`."""
 
 CLAIMS = (meta.Create, meta.Link, meta.Rename, meta.Unlink, meta.Rmdir)
 """The operations that only one of several competing programs can complete."""

@@ -56,7 +56,7 @@ from cfs.core.leases.fate import NO_TENURE, includes
 from cfs.core.meta.operations import OPERATIONS
 from cfs.core.meta.sessions import SKIPPED
 from cfs.fs.client.limits import Limits
-from cfs.fs.client.programs import CHANGES, Program, Programs
+from cfs.fs.client.programs import CHANGES, USER, Program, Programs
 from cfs.fs.client.shards.backlog import Backlog
 from cfs.fs.client.shards.dependencies import depends_on, describe, may_remove_original
 from cfs.fs.client.shards.queue_log import LoggedOp, QueueLog
@@ -163,6 +163,7 @@ class PendingOp:
         "tentative",
         "tenure",
         "unleased",
+        "user",
         "versions",
         "withdrawn",
         "writers",
@@ -192,6 +193,7 @@ class PendingOp:
         """
         self.versions: dict[int, int] | None = None
         """The versions of those inodes before the operation; see `meta.Mutate`."""
+        self.user: meta.Caller | None = None
         self.reclaim: Reclaim | None = None
         self.log_key = 0
         """The key in the `QueueLog`, or 0."""
@@ -312,6 +314,7 @@ class Lane:
         waiting = PendingOp(op, chained=chained, on_reply=on_reply)
         waiting.tentative, waiting.inos, waiting.versions = tentative, inos, versions
         if isinstance(op, CHANGES):
+            waiting.user = USER.get()
             program = waiting.program = self._programs.current()
             self._programs.changes += 1
             waiting.tenure = self._programs.tenure(program)
@@ -631,6 +634,7 @@ class Lane:
             chained=part[0].chained,
             tentative=tuple(index for index, w in enumerate(part) if w.tentative),
             versions=first_versions(part),
+            users=_users(part),
         )
 
     def _fail(self, waiting: PendingOp, error: CfsError, behind: list[PendingOp]) -> None:
@@ -717,6 +721,16 @@ def first_versions(batch: Sequence[PendingOp | LoggedOp]) -> dict[int, int]:
         if operation.versions:
             versions |= operation.versions
     return versions
+
+
+def _users(batch: list[PendingOp]) -> dict[int, meta.Caller | None]:
+    """Return the positions at which the user of a batch's acknowledged operations changes."""
+    users: dict[int, meta.Caller | None] = {}
+    user = None
+    for position, waiting in enumerate(batch):
+        if waiting.inos and waiting.user != user:
+            user = users[position] = waiting.user
+    return users
 
 
 class PiggybackedSetAttr:

@@ -6,13 +6,16 @@ import os
 import stat
 from collections.abc import Awaitable, Callable
 
+import msgspec
 import pytest
 import trio
 
 from cfs.core import levels
+from cfs.core.api.meta import Caller, Mutate
 from cfs.core.errors import FsError
 from cfs.core.meta import acl, commands, keys, lost_delegations
 from cfs.fs.client.files import Files
+from cfs.fs.client.programs import USER
 from tests.unit.fs.client.test_fsync_journal import Log
 from tests.unit.fs.client.world import World, run
 
@@ -75,6 +78,7 @@ CHANGES: dict[str, Change] = {
     "move it and back": move_and_return,
     "fill it": fill,
     "close": lambda f, work: f.setattr(work, mode=0o755),
+    "keep to the group": lambda f, work: f.setattr(work, mode=0o770),
     "hide": lambda f, work: f.setattr(work, mode=0o773),
     "make sticky": lambda f, work: f.setattr(work, mode=0o1777),
     "chown": lambda f, work: f.setattr(work, uid=ANN),
@@ -153,6 +157,60 @@ async def is_stored(world: World, a: Files) -> bool:
     except FsError:
         return False
     return True
+
+
+USERS = {
+    "root": Caller(),
+    "owner": Caller(BOB, BOB),
+    "member": Caller(ANN, ANN, (BOB,)),
+    "other": Caller(EVE, EVE),
+}
+
+
+@pytest.mark.parametrize(
+    ("queued", "rival", "user", "is_allowed"),
+    [
+        ("rename", "keep to the group", "member", True),
+        ("rename", "keep to the group", "other", False),
+        ("create", "keep to the group", "member", True),
+        ("rename", "close", "owner", True),
+        ("rename", "close", "member", False),
+        ("unlink", "deny", "member", True),
+        ("unlink", "deny", "other", False),
+        ("unlink", "make sticky", "owner", True),
+        ("unlink", "make sticky", "member", False),
+        ("touch", "chown", "root", True),
+        ("touch", "chown", "owner", False),
+        ("setxattr", "close", "owner", True),
+        ("setxattr", "close", "other", False),
+    ],
+)
+def test_a_withdrawn_permission_stops_only_its_users(
+    queued: str, rival: str, user: str, *, is_allowed: bool
+) -> None:
+    async def scenario(world: World) -> None:
+        a, b, work = await clients(world)
+        world.cut.add("a")
+        for name, change in (
+            ("root", CHANGES["rename another"]),
+            (user, CHANGES[queued]),  # in the same request
+            ("root", lambda *place: create(*place, b"after", 0)),
+        ):
+            token = USER.set(USERS[name])
+            await change(a, work)
+            USER.reset(token)
+        await CHANGES[rival](b, work)
+        await b.sync()
+        assert await is_stored(world, a) == is_allowed
+        assert {b"note", b"after"} & await names(b) == {b"note", *[b"after"] * is_allowed}
+
+    run(scenario, seeds=1)
+
+
+def test_golden_bytes_of_a_requests_users() -> None:
+    users = {0: Caller(5, 6, (7,)), 2: None}
+    request = Mutate(shard=0, session=1, first_seq=2, acked=2, ops=(), users=users)
+    assert msgspec.msgpack.encode(request).hex() == "9a000102029093000090c290808200930506910702c0"
 
 
 def test_the_clients_own_removals_are_no_conflict() -> None:

@@ -6,6 +6,8 @@ for it, so that one belongs to the program that called them, whose locks it may 
 The kernel writes pages back in its own threads, so those belong to the program that last wrote
 through the handle, or else opened it. Callers outside the daemon's pid namespace have no pid, and
 count as one program.
+
+The client also learns the user behind each change, which matters only if it loses a lease.
 """
 
 from __future__ import annotations
@@ -18,9 +20,11 @@ from pathlib import Path
 
 import trio
 
+from cfs.core.api.meta import Caller
 from cfs.core.ledger import UNIDENTIFIED, Ledger
 from cfs.fs.client.handles import Handles
-from cfs.fs.client.programs import CURRENT
+from cfs.fs.client.programs import CURRENT, USER
+from cfs.fs.gateway.fuse.callers import GROUP_CACHE_MAX, GROUP_CACHE_S, read_thread
 from cfs.fs.gateway.fuse.kernel.flags import WRITE_CACHE
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
@@ -35,6 +39,8 @@ WRAPPERS_MAX = 8
 OWNER_S = 1.0
 """How long a session's program is cached, which must end before the number is reused."""
 SESSIONS_MAX = 1024
+USER_GROUPS_MAX = 64
+"""The most groups that are sent with queued operations; a user with more counts as unknown."""
 
 _WRITES = {
     Opcode.WRITE: 0,
@@ -43,25 +49,21 @@ _WRITES = {
     Opcode.COPY_FILE_RANGE_64: 3,
 }
 """The requests that change a file's data, each with the field that has the handle."""
-_ATTRIBUTED = (
+_CHANGES = (
     Opcode.CREATE,
-    Opcode.IOCTL,
     Opcode.LINK,
     Opcode.MKDIR,
     Opcode.MKNOD,
-    Opcode.OPEN,
     Opcode.REMOVEXATTR,
     Opcode.RENAME,
     Opcode.RENAME2,
     Opcode.RMDIR,
     Opcode.SETATTR,
-    Opcode.SETLK,
-    Opcode.SETLKW,
     Opcode.SETXATTR,
     Opcode.SYMLINK,
-    Opcode.TMPFILE,
     Opcode.UNLINK,
 )
+_ATTRIBUTED = (*_CHANGES, Opcode.IOCTL, Opcode.OPEN, Opcode.SETLK, Opcode.SETLKW, Opcode.TMPFILE)
 
 
 def program_of(thread: int) -> int:
@@ -89,6 +91,19 @@ def _owner_of(session: int, _period: int) -> int:
     return session
 
 
+def user_of(thread: int) -> Caller | None:
+    """Return the credentials that a thread had within the last second, or None if it is hidden."""
+    return _user_of(thread, int(time.monotonic() / GROUP_CACHE_S)) if thread else None
+
+
+@functools.lru_cache(GROUP_CACHE_MAX)
+def _user_of(thread: int, _period: int) -> Caller | None:
+    found = read_thread(thread)
+    if found is None or len(found.groups) > USER_GROUPS_MAX:
+        return None
+    return Caller(found.uid, found.gid, found.groups)
+
+
 def with_programs(table: dict[int, Handler], handles: Handles) -> dict[int, Handler]:
     """Wrap the FUSE handlers that open, lock or change something."""
 
@@ -102,25 +117,27 @@ def with_programs(table: dict[int, Handler], handles: Handles) -> dict[int, Hand
 
         return handle
 
-    wrapped = {int(opcode): _attributed(table[opcode]) for opcode in _ATTRIBUTED}
+    wrapped = {int(op): _attributed(table[op], changes=op in _CHANGES) for op in _ATTRIBUTED}
     return table | wrapped | {int(op): as_writer(table[op], at) for op, at in _WRITES.items()}
 
 
-def _attributed(handler: Handler) -> Handler:
+def _attributed(handler: Handler, *, changes: bool) -> Handler:
     def handle(request: Request) -> HandlerResult:
-        program = program_of(request.pid)
-        token = CURRENT.set(program)
+        program, user = program_of(request.pid), user_of(request.pid) if changes else None
+        tokens = CURRENT.set(program), USER.set(user)
         try:
             reply = handler(request)
         finally:
-            CURRENT.reset(token)
-        return reply if reply is None or isinstance(reply, bytes) else _finish(reply, program)
+            CURRENT.reset(tokens[0])
+            USER.reset(tokens[1])
+        return reply if reply is None or isinstance(reply, bytes) else _finish(reply, program, user)
 
     return handle
 
 
-async def _finish(work: PendingReply, program: int) -> bytes:
+async def _finish(work: PendingReply, program: int, user: Caller | None) -> bytes:
     CURRENT.set(program)  # the request's task has its own context
+    USER.set(user)
     return await work
 
 
