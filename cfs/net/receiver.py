@@ -29,22 +29,25 @@ class Receiver:
     """Reads the RPC frames of a connection in order.
 
     `admit` may raise before a body is given any memory. `trickling` is called every `NOTE_S` while
-    the bytes of one frame keep arriving.
+    the bytes of one frame keep arriving, even if the connection cannot decrypt them yet.
     """
 
     def __init__(
         self, connection: Connection, admit: Callable[[Header], None], trickling: Callable[[], None]
     ) -> None:
         self._trickling = trickling
-        self._note_at = 0.0
+        self._note_at = math.inf
+        """When `trickling` is due; infinite between frames."""
         self._connection = connection
+        if hasattr(connection, "on_partial_record"):
+            connection.on_partial_record = self._note_progress
         self._admit = admit
         self._view = memoryview(bytearray(BUFFER_BYTES))
         self._start = 0
         self._end = 0
         self.last_heard = trio.current_time()
         self.data_at = -math.inf
-        """When a payload, or part of a large frame, last arrived."""
+        """When a payload, or part of a large or slow frame, last arrived."""
         self.large_bytes = 0
         """The size of the large frame that is being received."""
 
@@ -77,7 +80,7 @@ class Receiver:
         if end > self._end:
             return None
         self._admit(header)
-        self._start = end
+        self._start, self._note_at = end, math.inf
         payload = b""
         if header.payload_bytes:
             payload, self.data_at = self._view[message_end:end].tobytes(), self.last_heard
@@ -92,8 +95,19 @@ class Receiver:
                     return await self._next_large(header)
                 if (frame := self._buffered(header)) is not None:
                     return frame
+            if self.has_unread:
+                self._note_progress()
             if not await self._fill():
                 return None
+
+    def _note_progress(self) -> None:
+        """Record that bytes of an incomplete frame have arrived."""
+        self.last_heard = now = trio.current_time()
+        if now >= self._note_at:
+            self.data_at, self._note_at = now, now + NOTE_S
+            self._trickling()
+        else:
+            self._note_at = min(self._note_at, now + NOTE_S)
 
     async def _fill(self) -> bool:
         """Compact the RPC receive buffer and read more bytes into it; return False at EOF.
@@ -118,11 +132,11 @@ class Receiver:
         self._admit(header)
         self._start += HEADER_BYTES
         self.data_at = self.last_heard  # the buffer may hold the whole frame already
-        self._note_at = trio.current_time() + NOTE_S
+        self._note_progress()
         self.large_bytes = header.message_bytes + header.payload_bytes
         message = await self._take(header.message_bytes)
         payload = await self._take(header.payload_bytes)
-        self.large_bytes = 0
+        self.large_bytes, self._note_at = 0, math.inf
         return header, message, payload
 
     async def _take(self, count: int) -> memoryview:
@@ -136,8 +150,6 @@ class Receiver:
             if received == 0:
                 raise Unavailable("the connection ended inside a frame")
             filled += received
-            self.data_at = self.last_heard = now = trio.current_time()
-            if now >= self._note_at:
-                self._note_at = now + NOTE_S
-                self._trickling()
+            self._note_progress()
+            self.data_at = self.last_heard
         return target

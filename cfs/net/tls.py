@@ -97,6 +97,10 @@ class ExpiredAccess(enum.Enum):
     """The access level at which a peer keeps full access despite its expired certificate."""
 
 
+def _ignore() -> None:
+    pass
+
+
 class TlsConnection:
     """One authenticated stream. One task may send while another receives."""
 
@@ -129,6 +133,8 @@ class TlsConnection:
         self._closed = False
         self._turns = 0
         self._drained = True
+        self.on_partial_record: Callable[[], None] = _ignore
+        """Callback for each further part of a record, which takes two seconds at 64 kbit/s."""
 
     def remote_address(self) -> tuple[str, int]:
         """Return the peer's IP address and port. Raises OSError if the connection has ended."""
@@ -230,6 +236,7 @@ class TlsConnection:
                 except ssl.SSLWantReadError:
                     if not filled:
                         await trio.lowlevel.wait_readable(self._sock)
+                        self.on_partial_record()
                         continue
                     self._drained = True
                 return filled
@@ -241,7 +248,7 @@ class TlsConnection:
     def close(self) -> None:
         """Close the connection immediately; pending RPCs raise Unavailable."""
         if not self._closed:
-            self._closed = True
+            self._closed, self.on_partial_record = True, _ignore
             trio.lowlevel.notify_closing(self._sock)
             smc.close(self._sock)
 

@@ -28,6 +28,7 @@ from tests.sim.stage import Mount
 
 SCRIPT_S = 600.0
 MBIT = 125_000
+THROTTLED = 8000
 GRACE_S = 10
 WAIT_S_MAX = 12.0
 """The longest wait for a client whose link has been slow since before it began to write."""
@@ -136,6 +137,31 @@ async def the_link_slows_down_under_a_full_queue(scene: Scene) -> None:
     assert len(names) == 150, f"the office sees {len(names)} files"
     await scene.write(scene.office, "/scans/note", 5)
     await scene.check()
+
+
+async def _move_in_time(scene: Scene, count: int) -> None:
+    """Throttle the link to 64 kbit/s, and store files in little more than the time they need."""
+    scene.limit(THROTTLED)
+    limit_s = 1.2 * count * 16_000 / THROTTLED + 30  # a probe takes 16 s
+    with trio.move_on_after(limit_s) as scope:
+        await scene.move_in(count, 16_000)
+        await scene.laptop.sync()
+    assert not scope.cancelled_caught, f"{count} files were not stored in {limit_s:.0f} s"
+    await scene.check()
+
+
+async def a_throttled_link_sends_everything_once(scene: Scene) -> None:
+    """One small file outlasts the keepalive, and the work before the first probe takes a minute."""
+    await scene.prepare(THROTTLED)
+    await _move_in_time(scene, 30)
+
+
+async def one_request_takes_two_minutes(scene: Scene) -> None:
+    """The link was fast when it was measured. The session is not parked, and repeats nothing."""
+    await scene.prepare(math.inf)
+    await scene.write(scene.laptop, "/other/first", 4 << 20)
+    await scene.laptop.sync()
+    await _move_in_time(scene, 70)
 
 
 async def the_laptop_returns_to_a_changed_directory(scene: Scene) -> None:
@@ -250,6 +276,8 @@ SCRIPTS = (
     small_files_are_moved_in,
     a_large_file_is_watched,
     the_link_slows_down_under_a_full_queue,
+    a_throttled_link_sends_everything_once,
+    one_request_takes_two_minutes,
     the_laptop_returns_to_a_changed_directory,
     a_dead_reader_keeps_quota,
 )

@@ -8,7 +8,7 @@ import trio.testing
 from networld import World, getxattr, memory_make, running, statfs, tls_make, until
 
 from cfs.core.errors import DeadlineExceeded, Unavailable
-from cfs.net import memory
+from cfs.net import memory, receiver
 from cfs.net.congestion import MEMORY_S, TIMEOUT_S_MIN
 
 BYTES_PER_S = 125_000
@@ -22,11 +22,11 @@ def on_virtual_time(main):
 def link(monkeypatch):
     """Slow all connections down, behind a buffer that hides their progress from the sender."""
     receive_into = memory.MemoryConnection.receive_into
-    state = {"bytes": 0, "fails_at": float("inf")}
+    state = {"bytes": 0, "fails_at": float("inf"), "piece": 16_384, "rate": BYTES_PER_S}
 
     async def slowly(self, buffer):
-        count = await receive_into(self, buffer[:16_384])
-        await trio.sleep(count / BYTES_PER_S)
+        count = await receive_into(self, buffer[: state["piece"]])
+        await trio.sleep(count / state["rate"])
         if trio.current_time() >= state["fails_at"]:
             await trio.sleep_forever()
         state["bytes"] += count
@@ -51,6 +51,34 @@ def test_slow_transfers_end_and_send_each_byte_once(link, count, size):
 
     on_virtual_time(main)
     assert link["bytes"] == pytest.approx(2 * count * size, rel=0.01)
+
+
+@pytest.mark.parametrize("size", [20_000, 100_000])
+def test_a_frame_of_any_size_may_outlast_the_keepalive(link, size):
+    link.update(piece=1400, rate=4000)
+
+    async def main():
+        async with running(memory_make(), World()) as (_, pool):
+            _, payload = await pool.call(1, "meta.statfs", statfs(), bytes(size), timeout_s=4)
+            assert len(payload) == size
+
+    on_virtual_time(main)
+
+
+def test_an_incomplete_tls_record_counts_as_progress(monkeypatch):
+    monkeypatch.setattr(receiver, "NOTE_S", 0)
+
+    async def main():
+        async with running(tls_make(), World()) as (server, pool):
+            await pool.call(1, "meta.statfs", statfs(), timeout_s=30)
+            (peer,) = server.peers
+            sock = pool.peer(1)._connection._sock
+            socket.socket.send(sock, b"\x17\3\3\x40\0")  # the header of a record of 16 KiB
+            began = trio.current_time()
+            await until(lambda: socket.socket.send(sock, b"x") and peer.trickled_at > began)
+            assert peer._receiver.last_heard > began
+
+    trio.run(main)
 
 
 def test_a_transfer_that_stops_fails_and_the_link_is_fast_again_later(link):

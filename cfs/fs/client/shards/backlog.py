@@ -52,6 +52,7 @@ class Backlog:
         self._valid_until = math.inf
         self._probing_from: int | None = None
         """The pending bytes when the running probe began."""
+        self._probing_since = 0.0
         self._stored: deque[tuple[float, int]] = deque()
         self._stored_bytes = 0
         self.changed = trio.Event()
@@ -70,7 +71,7 @@ class Backlog:
             return True
         is_due = self._probing_from is None and trio.current_time() >= self._valid_until
         if is_due and try_start(self._nursery, self._measure):
-            self._probing_from = pending
+            self._probing_from, self._probing_since = pending, trio.current_time()
         began_at = self._probing_from
         return began_at is not None and pending + count <= began_at + PROBE_BYTES
 
@@ -79,9 +80,14 @@ class Backlog:
         return pending >= self._limit() and trio.current_time() < self._valid_until
 
     def request_bytes(self) -> float:
-        """Return the size above which a request would delay the session's renewals."""
-        is_measured = trio.current_time() < self._valid_until
-        return self._limit() / REQUESTS if is_measured else math.inf
+        """Return the size above which a request would delay the session's renewals.
+
+        A probe that is still running shows how fast the link is at most.
+        """
+        now = trio.current_time()
+        if self._probing_from is not None and now > self._probing_since:
+            return PROBE_BYTES * BACKLOG_S / (now - self._probing_since) / REQUESTS
+        return self._limit() / REQUESTS if now < self._valid_until else math.inf
 
     def count_stored(self, ops: Iterable[Any]) -> None:
         """Count operations that a shard has stored, with the data that they commit."""

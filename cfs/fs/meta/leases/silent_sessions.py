@@ -117,7 +117,8 @@ class Silences:
         for session in sorted({*sessions, *self._table.sessions, *self._table.absent}):
             await self._rehearse_parking(session, horizon)
             entry = self._table.sessions.get(session)
-            if entry is not None and entry.renewed_at > horizon:
+            # On a slow link, the renewals wait behind a large request.
+            if entry is not None and max(entry.renewed_at, entry.peer.trickled_at) > horizon:
                 continue
             record = read.session(self._group.state, session)
             if record is None or not record.open or self._revocations.is_deciding(session):
