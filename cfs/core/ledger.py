@@ -190,6 +190,11 @@ class Ledger:
         for program in () if How.UNWANTED in how else self.closed_dirty.get(ino, ()):
             self.lose_copy(ino, program)
 
+    def path_lost(self, fh: int, cause: Cause) -> None:
+        """Make a handle's next fsync fail, because the rename of one of its parents is lost."""
+        if self.are_final:
+            self.due[fh] = cause
+
     def lose_copy(self, ino: int, program: int) -> None:
         """Make a program's next removal fail, for a loss that is entered already."""
         copies = self.lost_copies.get(program, {})

@@ -151,6 +151,7 @@ class Bursts:
             and self._client.ledger.is_clear(handle.fh, file.ino)
             and self._client.session.may_change(handle.program)
             and file.ino not in self._client.ledger.unreported
+            and handle.fh not in self._client.ledger.due
             and file.protection is None
             and file.inode.pending is None
             and self._client.local.directory_rename is None

@@ -41,7 +41,7 @@ class Losses:
         self.on_loss: Callable[[int], None] = lambda _ino: None
         self._inodes = inodes
         self._locked_files = 0
-        self.route_to: Callable[[int], Route] = lambda _ino: ()
+        self.route_to: Callable[[int], Route] | None = None
         """Callback that returns where an inode is, if a mount knows."""
         self.recent: dict[int, Loss] = {}
         """By inode, the latest last."""
@@ -63,6 +63,13 @@ class Losses:
             self.show(ino)
             self.on_loss(ino)
 
+    def note_rename(self, directory: int, error: CfsError) -> None:
+        """Report the lost rename of a directory on the handles below it, or on all if unknown."""
+        cause = Cause(errno.EIO, f"the rename of directory {directory} was lost: {error}")
+        for fh, (ino, _) in self.ledger.handles.items():
+            if self.route_to is None or any(step[0] == directory for step in self.route_to(ino)):
+                self.ledger.path_lost(fh, cause)
+
     def note_locks(self, ino: int) -> None:
         """Record that the locks on a file were lost."""
         self._locked_files += 1
@@ -71,7 +78,8 @@ class Losses:
     def show(self, ino: int, *, of_locks: bool = False) -> None:
         """Make `cfs status` show a loss of changes, or of locks."""
         loss = self.recent[ino] = self.recent.pop(ino, Loss(()))
-        loss.route, loss.at = self.route_to(ino) or loss.route, trio.current_time()
+        route = () if self.route_to is None else self.route_to(ino)
+        loss.route, loss.at = route or loss.route, trio.current_time()
         loss.changes, loss.locks = loss.changes or not of_locks, loss.locks or of_locks
         if len(self.recent) > RECENT_MAX:
             del self.recent[next(iter(self.recent))]

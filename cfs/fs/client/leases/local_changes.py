@@ -112,6 +112,20 @@ class LocalChanges:
         queued = self._directory_rename
         return None if queued is None or queued.over or queued.is_durable else queued
 
+    def _watch_rename(self, moved: Inode) -> None:
+        """Make fsync wait for the queued rename of a directory, and report its loss below it."""
+        if (rename := moved.pending) is None or not stat.S_ISDIR(cached_attr(moved).mode):
+            return
+        self._directory_rename, on_reply = rename, rename.on_reply
+
+        def replied(waiting: PendingOp) -> None:
+            if (failure := waiting.failure) is not None:
+                self._ownership.losses.note_rename(waiting.op.ino, failure)
+            if on_reply is not None:
+                on_reply(waiting)
+
+        rename.on_reply = replied
+
     # --- creating
 
     async def create(self, op: meta.Create, deadline: float) -> Attr | None:
@@ -382,7 +396,7 @@ class LocalChanges:
         now = self._clock.time_ns()
         inos = tuple(filter(None, (op.parent, op.new_parent, source.ino, overwritten)))
         self._put(lane, replace(op, ino=source.ino, replaces=overwritten, time_ns=now), inos)
-        self._directory_rename = moved.pending if is_directory else self._directory_rename
+        self._watch_rename(moved)
         self._set_name(old, op.name, 0, 0)
         self._set_name(new, op.new_name, source.ino, source.kind)
         moved.attr = replace(cached_attr(moved), **change.links(cached_attr(moved), now, 0))
