@@ -25,9 +25,10 @@ from cfs.cli.node_files import acting_as_owner
 from cfs.cli.output.report import Json, report
 from cfs.core.api.cluster import Role
 from cfs.core.errors import NotFound, Refused
-from cfs.fs.disk.media import mount_point
+from cfs.fs.disk.media import mount_point, mounted
 from cfs.fs.disk.whole import write_whole
 from cfs.fs.display.escaping import quoted
+from cfs.fs.gateway.fuse import mount_table
 from cfs.fs.node import processes
 from cfs.fs.node.configuration import FILE_NAME
 from cfs.fs.node.ports import ADDED_DISKS, DEFAULT_DISK, SystemPorts
@@ -106,6 +107,8 @@ def _check_not_missing(listed: OwnedDisk, directory: Path) -> None:
 def _check_new(disk: Path, present: Sequence[Path], directory: Path, *, unmounted: bool) -> None:
     if not disk.is_dir():
         raise NotFound(f"{quoted(disk)} is no directory: mount the disk there first")
+    if mounted(disk.stat().st_dev).kind == mount_table.KIND:
+        raise Refused(f"{quoted(disk)} is on a CFS mount: choose a local disk")
     if os.statvfs(disk).f_flag & os.ST_RDONLY:
         raise Refused(f"{quoted(disk)} is read-only: mount it for writing")
     for other in present:

@@ -15,6 +15,7 @@ from cfs.cli.commands.add_disk import add_disk
 from cfs.cli.commands.replace_disk import disk_at, replace_disk
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.disk.advice import one_line
+from cfs.fs.disk.media import FileSystem
 from cfs.fs.disk.whole import RealStateFile
 from cfs.fs.membership.directory import Membership
 from cfs.fs.node.ports import SystemPorts
@@ -114,6 +115,14 @@ def test_no_read_only_disk_is_added(node: Path, monkeypatch):
     (node / "c").mkdir()
     monkeypatch.setattr(os, "statvfs", lambda _path: SimpleNamespace(f_flag=os.ST_RDONLY))
     with pytest.raises(Refused, match="mount it for writing"):
+        add_disk(node, node / "c", unmounted=True)
+
+
+def test_no_cfs_mount_is_added_as_a_disk(node: Path, monkeypatch):
+    (node / "c").mkdir()
+    found = FileSystem("fuse.cfs", "0:99")
+    monkeypatch.setattr("cfs.cli.commands.add_disk.mounted", lambda _device: found)
+    with pytest.raises(Refused, match="is on a CFS mount"):
         add_disk(node, node / "c", unmounted=True)
 
 
