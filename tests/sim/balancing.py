@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import errno
 import sys
+from collections.abc import Callable
 from typing import Any
 
+import pytest
 import trio
 
+from cfs.core.errors import Refused
 from cfs.core.root import commands
 from cfs.fs.root.storage.disk_balance import KIND
 from cfs.fs.store import stats
@@ -116,7 +120,50 @@ async def a_class_keeps_its_disks_and_the_job_rests(scene: Scene) -> None:
     assert (is_even([first, second, new]), slow) == (True, [0, 0])
 
 
+def disk_of(scene: Scene, number: int) -> Any:
+    return scene.cluster.machines[NAME].more_disks[f"{NAME}/{number}"][0]
+
+
+async def drain_job(scene: Scene, condition: Callable[[dict[str, Any]], object]) -> None:
+    with trio.fail_after(120):
+        while True:
+            jobs = (await scene.command("job_list"))["jobs"]
+            if any(job["kind"] == "drain-disk" and condition(job) for job in jobs):
+                return
+            await trio.sleep(1)
+
+
+async def a_drain_leaves_room_for_a_rebuild(scene: Scene) -> None:
+    await scene.cluster.operate(commands.Set(name="move_rate", value=MIB // 8))
+    await fill(scene, "old", 33 * MIB // FILE_BYTES)
+    await scene.command("disk_drain", node=NAME, disk=NAME)
+    async with stopped(scene.cluster, scene.cluster.machines[NAME]):
+        disk_of(scene, 2).vanish()
+    await drain_job(scene, lambda job: "to rebuild about" in job["last_error"])
+    await scene.command("disk_drain_undo", node=NAME, disk=NAME)
+    with pytest.raises(Refused, match="to rebuild about"):
+        await scene.command("disk_drain", node=NAME, disk=NAME)
+    await scene.cluster.operate(commands.Set(name="grace_s", value=5))
+    await status_with(scene, lambda status: status.disks_survive == 1)
+
+
+async def a_drain_ends_when_its_disk_is_replaced(scene: Scene) -> None:
+    await scene.cluster.operate(commands.Set(name="move_rate", value=MIB // 8))
+    await fill(scene, "old", 10)
+    await scene.command("disk_drain", node=NAME, disk=f"{NAME}/2")
+    with pytest.raises(Refused, match=f"is draining {NAME}/2"):
+        await scene.command("disk_drain", node=NAME, disk=NAME)
+    async with stopped(scene.cluster, machine := scene.cluster.machines[NAME]):
+        disk_of(scene, 2).fail(1, errno.EIO, for_ever=True)
+        machine.replace_failed_disks()
+    await drain_job(scene, lambda job: job["state"] == "cancelled")
+    await at_rest(scene)
+    await scene.do("disk_drain", node=NAME, disk=NAME)
+
+
 SHAPES = {
+    a_drain_leaves_room_for_a_rebuild: shape((SMALL,) * 5),
+    a_drain_ends_when_its_disk_is_replaced: shape((SMALL,) * 4),
     a_full_machine_gets_a_disk: shape((SMALL,) * 3),
     only_a_rebalance_moves_data_if_the_setting_says_so: shape((SMALL,) * 3),
     a_drain_makes_room_on_the_disks_that_it_needs: shape((SMALL,) * 2, profile="1+1"),

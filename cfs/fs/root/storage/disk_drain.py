@@ -3,12 +3,15 @@
 The node moves the fragments to its other disks (`cfs.fs.store.drainer`), so no placement group
 changes. The job sets the pace, and finally strikes the disk from the node's record, so that it is
 not reported as missing. What has moved is gone from the disk, so the job needs no stored cursor.
+
+A rebuild comes first: the job waits while the other disks lack room for both. It is cancelled if
+its disk is replaced.
 """
 
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -64,6 +67,12 @@ class DiskDrains:
         if (job := self._job_of(node, request.disk)) is not None:
             await self._jobs.control(job.number, state=JobState.RUNNING, rate=request.rate)
             return admin.JobId(id=job.number)
+        for job in self._jobs.active(KIND):
+            if job.spec["node"] == node.name:
+                raise Refused(
+                    f"job {job.number} is draining {job.spec['disk']} of {node.name}: wait for it, "
+                    "or cancel that drain with --undo"
+                )
         disks = self._report_of(node).disks
         disk = next((d for d in disks if _same_path(d.name, request.disk)), None)
         if disk is None:
@@ -91,13 +100,16 @@ class DiskDrains:
         disks = {disk.disk_id.hex(): disk for disk in self._report_of(node).disks}
         if (disk := disks.pop(str(spec.get("disk_id")), None)) is None:
             raise Malformed(f"{node.name} has no disk with that id: use cfs node drain --disk")
-        if not disk.usable and disk.disk_id not in find_node(self._replica, node.node_id).disks:
+        recorded = find_node(self._replica, node.node_id).disks
+        if not disk.usable and disk.disk_id not in recorded:
             return  # its data was rebuilt, so the drain only verifies that
         state = self._replica.state
         share_max = read_settings(state).critical_share
         placements = records.get_all(state, records.PlacementRecord, records.PLACEMENT_PREFIX)
         lists = [record.members for record in placements]
         working = [d for d in disks.values() if d.usable and not d.hung]
+        is_useful = disk.usable and all(disk.device != other.device for other in working)
+        lost = _bytes_to_rebuild(recorded, [disk, *working]) if is_useful else 0
         for each, groups in classes.pools(self._replica.cluster(), len(lists)):
             if each.disks and not classes.disks_for(node, [disk], each):
                 continue
@@ -111,13 +123,17 @@ class DiskDrains:
             depth = stacking.depths(lists[groups.start : groups.stop]).get(node.node_id, 1)
             if len({d.hardware for d in others}) < depth:  # the node then uses all its disks
                 others = working
-            check_room(node.name, disk, others, share_max, depth)
+            check_room(node.name, disk, others, share_max, depth, lost if depth > 1 else 0)
 
     async def _run(self, job: Job, context: JobContext) -> dict[str, Any]:
         node, disk_id = self._node(job.spec["node"]), bytes.fromhex(job.spec["disk_id"])
         context.message = f"emptying {job.spec['disk']} of {node.name}"
         step, error = DrainedDisk(), ""
+        checked: tuple[bytes, ...] = ()
         while not step.removed:
+            if (store := self._store_of(node.node_id)) and store.usable_disks != checked:
+                await self._review(job, node, store)
+                checked = store.usable_disks
             request = DrainDisk(
                 disk_id=disk_id,
                 bytes_max=min(context.rate or STEP_BYTES_MAX, STEP_BYTES_MAX),
@@ -139,6 +155,19 @@ class DiskDrains:
             await context.pace_node(node.node_id, step.moved)
         await self._strike(node, disk_id)
         return {"node": node.name, "disk": job.spec["disk"], "bytes": context.done}
+
+    async def _review(self, job: Job, node: Node, store: StoreStat) -> None:
+        """Check a drain again with the node's present disks. Raises Refused, Unavailable."""
+        disk = next((d for d in store.disks if d.disk_id.hex() == job.spec["disk_id"]), None)
+        if disk is None and any(d.name == job.spec["disk"] for d in store.disks):
+            await self._jobs.control(job.number, state=JobState.CANCELLED)
+            raise Refused(f"disk {job.spec['disk']} of {node.name} was replaced during its drain")
+        if disk is not None and disk.usable and disk.stored:
+            try:
+                self._check(job.spec)
+            except Refused as error:
+                await self._call(node, DrainDisk(disk_id=b"", stop=True))
+                raise Unavailable(str(error)) from error
 
     async def _strike(self, node: Node, disk_id: bytes) -> None:
         """Remove a disk from its node's record, and only then from the node's heartbeats.
@@ -187,11 +216,16 @@ class DiskDrains:
 
 
 def check_room(
-    node: str, disk: DiskStat, others: list[DiskStat], share_max: float, depth: int = 1
+    node: str,
+    disk: DiskStat,
+    others: list[DiskStat],
+    share_max: float,
+    depth: int = 1,
+    lost: int = 0,
 ) -> None:
     """Raise Refused unless a node's other disks can take a disk's data and stay below a share.
 
-    `depth` is the most fragments of one segment on the node.
+    `depth` is the most fragments of one segment on the node. `lost` bytes await their rebuild.
     """
     if not others:
         raise Refused(
@@ -210,6 +244,18 @@ def check_room(
             f"room for {total >> 20:,} MiB: add a disk or delete data; with several machines, a "
             f"lower weight also moves data away (cfs node set {node} --weight)"
         )
+    if lost and disk.stored + lost > balance.room_for(disk.stored + lost, spaces.values(), depth):
+        raise Refused(
+            f"{node} needs {disk.name} to rebuild about {lost >> 20:,} MiB of a missing disk: "
+            "replace that disk first, or add one"
+        )
+
+
+def _bytes_to_rebuild(recorded: Collection[bytes], present: Sequence[DiskStat]) -> int:
+    """Estimate the data of a node's missing disks, each as the average of those that it has."""
+    old = [disk.stored for disk in present if disk.disk_id in recorded]
+    rebuilt = sum(disk.stored for disk in present) - sum(old)
+    return max(0, (len(recorded) - len(old)) * sum(old) // max(1, len(old)) - rebuilt)
 
 
 def _same_path(one: str, other: str) -> bool:
