@@ -222,6 +222,7 @@ class NodeCommands:
         check_profile(profile)
         default = classes.all_classes(self._replica.cluster())[0]
         stacked = self._plans.needs_stacks(msgspec.structs.replace(default, profile=profile))
+        self._plans.check_room(profile)
         await self._replica.propose(commands.SetProfile(profile=profile, stacked=stacked))
         if stacked:
             await self._placer.stack(default.name)

@@ -43,7 +43,7 @@ def _safer_profile(supply: Supply) -> Iterator[Problem]:
     machines = present.parity // depth
     safer: dict[Profile, bool] = {}
     for profile in SUGGESTED:
-        fits = sum(slots) >= profile.total and _has_room(supply, profile)
+        fits = sum(slots) >= profile.total and supply.fill_with(profile) <= FILLED_SHARE
         gain = profile.parity // stacking.least_depth(slots, profile.total) - machines
         if not fits or gain < 0 or profile.parity < present.parity:
             continue
@@ -59,12 +59,6 @@ def _safer_profile(supply: Supply) -> Iterator[Problem]:
             f"the profile {name} fits this cluster, and survives more failed {units}: run cfs "
             f"admin profile set {name}",
         )
-
-
-def _has_room(supply: Supply, profile: Profile) -> bool:
-    present = supply.storage_class.profile
-    data = supply.position_bytes * supply.loads.total() * present.data / present.total
-    return data * profile.total / profile.data <= FILLED_SHARE * sum(supply.sizes().values())
 
 
 def _needless_stacks(supply: Supply) -> Iterator[Problem]:

@@ -16,10 +16,10 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 
 from cfs.core import levels
-from cfs.core.api.cluster import Node, NodeState, Role, StorageClass
+from cfs.core.api.cluster import Node, NodeState, Profile, Role, StorageClass
 from cfs.core.api.store import DiskStat, StoreStat
 from cfs.core.kv import Reader
-from cfs.core.place import classes, planner, stacking, weights
+from cfs.core.place import balance, classes, planner, stacking, weights
 from cfs.core.place.domains import slots_within
 from cfs.core.place.planner import Target
 from cfs.core.root.records import NodeRecord, get_counters
@@ -171,6 +171,23 @@ class Supply:
     def sizes(self) -> dict[int, int]:
         """Return the sizes of the nodes that run with all their disks."""
         return weights.sizes_of({n: d for n, d in self._disks.items() if n not in self._lacking})
+
+    def fill_with(self, profile: Profile) -> float:
+        """Return the share of the usable space that the present data would take in a profile.
+
+        The smaller devices limit that space. The result is 0 if the profile lacks devices anyway.
+        """
+        depth = stacking.least_depth(self.slots().values(), profile.total)
+        places: list[float] = []
+        for node in self._nodes(NodeState.IN):
+            spaces = balance.spaces_of(self._disks.get(node.node_id, ())).values()
+            if count := min(depth, len(spaces)):
+                places += [stacking.spread((s.stored + s.free for s in spaces), count)] * count
+        if len(places) < profile.total:
+            return 0.0
+        present = self.storage_class.profile
+        data = self.position_bytes * self.loads.total() * present.data / present.total
+        return data / max(1.0, profile.data * stacking.spread(places, profile.total))
 
     def usable_share(self, node_id: int) -> float:
         """Return the share of a node's space that its stacks can use, if its disks are unequal."""

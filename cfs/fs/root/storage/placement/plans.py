@@ -12,7 +12,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from cfs.core.api.cluster import Node, NodeState, StorageClass
+from cfs.core.api.cluster import Node, NodeState, Profile, StorageClass
+from cfs.core.errors import Refused
 from cfs.core.place import planner, stacking
 from cfs.core.place.planner import Moves, Target
 from cfs.core.root.map import read_map
@@ -147,6 +148,21 @@ class Plans:
         if same is not None:
             widening.check_spread(wanted.profile, same, is_moving=bool(self._mover.open_moves()))
         return widening.needs_stacks(self.supply_for(wanted), same or present[0])
+
+    def check_room(self, profile: Profile) -> None:
+        """Raise Refused if the data is known not to fit the disks in another default profile.
+
+        Its size is unknown beside other storage classes, or while some awaits re-encoding.
+        """
+        supply, *others = self.supplies()
+        if others or self._replica.degraded() or profile == supply.storage_class.profile:
+            return
+        if not supply.has_shared_file_systems and (share := supply.fill_with(profile)) > 1:
+            raise Refused(
+                f"with the profile {profile.data}+{profile.parity}, the data would need "
+                f"{100 * share:.0f} % of the usable space, which the smallest disks limit: add or "
+                "enlarge disks, or delete data"
+            )
 
     def supply_for(self, wanted: StorageClass) -> Supply:
         """Return what the nodes could take of a storage class that has no groups yet."""

@@ -1,5 +1,7 @@
 """The problems of disks, space and layouts end as their lines say."""
 
+from contextlib import nullcontext
+
 import pytest
 import trio
 
@@ -254,6 +256,18 @@ async def test_no_profile_is_suggested_that_lacks_room_or_would_lose_a_machine(s
     stage.fill(0)
     await trio.sleep(2)
     assert "profile_safer" not in await stage.lines(), "4+2 fits, but would need s1 three times"
+
+
+@pytest.mark.parametrize(("used", "fits"), [(0.2, True), (0.6, False)])
+def test_the_smallest_disks_decide_whether_a_profile_fits(tmp_path, used, fits):
+    async def scenario(stage):
+        stage.fill(used)
+        await trio.sleep(2)
+        assert ("4+2" in str(await stage.lines("profile_safer"))) == fits
+        with nullcontext() if fits else pytest.raises(Refused, match="the smallest disks limit"):
+            await stage.admin("profile_set", data=4, parity=2)
+
+    staged(machines=((100, 100, *[400] * 4),), profile=(1, 1))(scenario)(tmp_path)
 
 
 @promise("profile_unfinished", machines=THREE)
