@@ -490,7 +490,8 @@ async def _set_all(stage: Stage) -> None:
             value = (1 << 30) + stage.number
         else:
             step = stage.number * (1 if isinstance(default, int) else 0.001)
-            value = default + step if default + step <= setting.high else default - step
+            fits = default + step <= setting.high
+            value = default + step if fits else max(default - step, setting.low)
         await stage.site.cluster.operate(commands.Set(name=name, value=value))
 
 
