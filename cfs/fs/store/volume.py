@@ -39,6 +39,7 @@ from cfs.fs.disk.port import Directory, File
 from cfs.fs.disk.real import RealFile
 from cfs.fs.store.open_files import OpenFiles
 from cfs.fs.store.record_image import RecordImage
+from cfs.fs.store.scan import Gap, scan_volume
 
 VOLUME_BYTES_MAX = 1 << 30
 MEASURED_FILES_MAX = 32
@@ -58,6 +59,8 @@ _Forget = Callable[[int, int], None]
 _ReadNow = Callable[[int, int], bytes | bytearray | None]
 
 _NAME = re.compile(r"(\d{8,})\.volume")
+_PLAUSIBLE_STEP = 1_000_000
+"""The largest distance between file numbers that needs no evidence. It takes a PiB of writes."""
 _ZEROES = bytes(4096)
 
 
@@ -87,8 +90,7 @@ class VolumeLog:
         """The disk space of each file when it was last measured."""
         self._cached: deque[_Run] = deque()
         self._cached_bytes = 0
-        matches = (_NAME.fullmatch(name) for name in directory.names())
-        self._numbers = {int(match[1]) for match in matches if match}
+        self._numbers = self._own_numbers()
         self._unmeasured = set(self._numbers)
         if not self._numbers:
             self._create(1)
@@ -299,6 +301,32 @@ class VolumeLog:
     def close(self) -> None:
         """Close all open fragment log files."""
         self._files.close()
+
+    def _own_numbers(self) -> set[int]:
+        """Return the numbers of the log's files, without names such as `20240101.volume`."""
+        matches = (_NAME.fullmatch(name) for name in self._directory.names())
+        own, previous = set(), 0
+        for number in sorted({int(m[1]) for m in matches if m and m[0] == _name(int(m[1]))}):
+            if number - previous <= _PLAUSIBLE_STEP or not self._is_foreign(number):
+                own.add(number)
+                previous = number
+        return own
+
+    def _is_foreign(self, number: int) -> bool:
+        """Return whether a file has data, but no record of this disk."""
+        if number >> 32:  # no record can name it
+            return True
+        with contextlib.closing(self._directory.open(_name(number))) as file:
+            size = min(file.size(), 2 * VOLUME_BYTES_MAX)
+            parts = scan_volume(
+                file.pread, disk_id=self.disk_id, volume=number, start=0, size=size, verify=False
+            )
+            has_data = False
+            for part in parts:
+                if not isinstance(part, Gap):
+                    return False
+                has_data = has_data or part.damaged
+            return has_data
 
     def _track_cached(self, offset: int, length: int) -> None:
         self._cached_bytes += length

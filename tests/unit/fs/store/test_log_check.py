@@ -100,3 +100,25 @@ def test_a_disk_whose_few_records_are_damaged_is_still_used():
     for entry in entries:
         rig.directory.flip("00000001.volume", entry.offset + 20)
     assert rig.open().counts().lost_ms
+
+
+@pytest.mark.parametrize("name", ["20240101.volume", "202401011200.volume", "000000099.volume"])
+def test_another_programs_file_with_a_similar_name_is_left_alone(path, name):
+    (foreign := path / name).write_bytes(b"a report\n" * 30_000)
+    with closing(opened(path, newest())) as disk:
+        store(disk, make_put(12, noise(12)))
+        work(disk)
+        assert_holds(disk, {*LIVE, 12})
+        assert not disk.current_warnings()
+    assert foreign.read_bytes() == b"a report\n" * 30_000
+
+
+def test_a_file_with_a_distant_number_and_a_damaged_start_stays_in_the_log(path):
+    (distant := path / "20240101.volume").touch()
+    with closing(opened(path, newest())) as disk:
+        store(disk, make_put(12, b"first"), make_put(13, b"second"))
+    with distant.open("r+b") as file:
+        file.write(b"?" * 4096)
+    with closing(opened(path, newest())) as disk:
+        assert disk.log.active == 20240101
+        assert (13, 0) in listing(disk)
