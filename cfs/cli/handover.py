@@ -103,6 +103,11 @@ def former_owners(disk: Pinned) -> set[int]:
     return {0, disk.status.st_uid} if is_adopted else {0}
 
 
+def group_after_transfer(directory: os.stat_result, gid: int) -> int:
+    """Return the group for a disk's top directory. A group that root has admitted keeps access."""
+    return directory.st_gid if directory.st_uid == 0 and directory.st_gid != 0 else gid
+
+
 class Transfer:
     """Gives the files of some owners to a user, and yields an outcome for each file.
 
@@ -131,11 +136,17 @@ class Transfer:
             top, *below = path.relative_to(disk.path).parts
             if top == layout.INDEX:  # a common name, which only a used disk has from CFS
                 return is_used and all(map(index_files.OWN_FILES.fullmatch, below))
-            return top == MIRROR or bool(layout.OWN_FILES.fullmatch(top) and not below)
+            if top == MIRROR:
+                return is_used
+            return bool(layout.OWN_FILES.fullmatch(top) and not below)
 
-        return self._directory(disk, is_own)
+        return self._directory(
+            disk, is_own, group_after_transfer(disk.status, self._account.pw_gid)
+        )
 
-    def _directory(self, directory: Pinned, is_own: Callable[[Path], bool]) -> Iterator[Outcome]:
+    def _directory(
+        self, directory: Pinned, is_own: Callable[[Path], bool], gid: int | None = None
+    ) -> Iterator[Outcome]:
         """Transfer a tree, its top last, so that an interrupted transfer is recognisable."""
         for name in _names(directory):
             path = directory.path / name
@@ -146,7 +157,7 @@ class Transfer:
                     continue
                 except OSError as error:
                     yield f"{quoted(path)}: {error.strerror}"
-        yield self._chown(directory)
+        yield self._chown(directory, gid)
 
     def _entry(
         self, directory: Pinned, name: str, is_own: Callable[[Path], bool]
@@ -165,10 +176,10 @@ class Transfer:
             else:
                 yield self._chown(entry)
 
-    def _chown(self, file: Pinned) -> bool:
+    def _chown(self, file: Pinned, gid: int | None = None) -> bool:
         if os.fstat(file.descriptor).st_uid not in self._owners:
             return False
-        file.chown(self._account.pw_uid, self._account.pw_gid)
+        file.chown(self._account.pw_uid, self._account.pw_gid if gid is None else gid)
         return True
 
 

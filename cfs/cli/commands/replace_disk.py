@@ -16,7 +16,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from cfs.cli.handover import require_safe_disk
+from cfs.cli.handover import group_after_transfer, require_safe_disk
 from cfs.cli.node_files import acting_as_owner, pin
 from cfs.cli.output.report import Json, report
 from cfs.cli.units import start_command
@@ -135,7 +135,7 @@ def chown_new_disk(path: Path, node: os.stat_result) -> None:
     with contextlib.ExitStack() as descriptors:
         disk = pin(path, descriptors)
         require_safe_disk(disk, node.st_uid)
-        disk.chown(node.st_uid, node.st_gid)
+        disk.chown(node.st_uid, group_after_transfer(disk.status, node.st_gid))
 
 
 def disk_at(path: str, cluster_id: bytes, node_id: int, cluster_map: ClusterMap | None) -> str:

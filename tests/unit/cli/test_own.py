@@ -275,10 +275,23 @@ def test_only_the_own_names_of_a_disk_change_owner(node, former, place):
     assert (disk / OTHERS[0]).stat().st_mode & 0o7777 == 0o4755
 
 
-def test_the_index_directory_of_an_unused_disk_is_not_taken(node):
+@pytest.mark.parametrize(("group", "wanted"), [(0, NOBODY.pw_gid), (4321, 4321)])
+@pytest.mark.parametrize("is_added", [False, True])
+def test_a_group_that_root_has_admitted_to_a_disk_keeps_its_access(node, group, wanted, is_added):
+    directory, disk = node
+    os.chown(disk, 0, group)
+    if is_added:
+        os.chown(directory, NOBODY.pw_uid, NOBODY.pw_gid)
+        chown_new_disk(disk, directory.stat())
+    else:
+        own.own(directory, "nobody")
+    assert (disk.stat().st_uid, disk.stat().st_gid) == (NOBODY.pw_uid, wanted)
+
+
+def test_the_directories_of_an_unused_disk_are_not_taken(node):
     directory, disk = node
     (disk / "00000001.volume").unlink()
-    create(disk, ["index/data.mdb"])
+    create(disk, ["index/data.mdb", "metadata-mirror/notes"])
     own.own(directory, "nobody")
     assert owned_by(NOBODY.pw_uid, disk) == {disk}
 
