@@ -215,7 +215,7 @@ def test_a_deleted_tree_returns_with_its_owners_links_and_attributes(cluster, ap
     assert [e["path"] for e in api.get("/trash", search="inner/file")["entries"]] == ["/tree"]
     assert "File exists" in api.post("/trash/restore", path="/tree", expect=409)["error"]
     top.rename(cluster.mount / "moved")
-    assert api.post("/trash/restore", path="/tree") == {"restored": 5}
+    assert api.post("/trash/restore", path="/tree") == {"restored": 5, "hidden": 0}
     assert listing() == before
     assert (top / "symbolic").read_text() == "kept"
     assert os.getxattr(top / "inner", "user.colour") == b"red"
@@ -227,7 +227,7 @@ def test_a_deleted_tree_returns_with_its_owners_links_and_attributes(cluster, ap
     (limited / "link").hardlink_to(limited / "file")
     shutil.rmtree(limited)
     cfs("sync", cluster.mount)
-    assert api.post("/trash/restore", path="/limited") == {"restored": 3}
+    assert api.post("/trash/restore", path="/limited") == {"restored": 3, "hidden": 0}
     assert (limited / "link").read_text() == "counted"
     assert os.statvfs(limited).f_blocks * os.statvfs(limited).f_frsize == 1 << 20
 
