@@ -237,7 +237,8 @@ def test_a_repeated_release_does_not_wait_for_the_files_next_writer() -> None:
     run(scenario)
 
 
-def test_a_prefix_remains_if_the_lease_is_revoked_before_its_release() -> None:
+@pytest.mark.parametrize("conflicts", [True, False])
+def test_a_prefix_remains_if_the_lease_is_revoked_before_its_release(conflicts) -> None:
     async def scenario(world: World) -> None:
         world.lock_grace_s = 0
         a, b, top = await flushing(world)
@@ -250,11 +251,12 @@ def test_a_prefix_remains_if_the_lease_is_revoked_before_its_release() -> None:
         await trio.sleep(0.01)
         assert a.client.leases.given_up == {ino}
         await a.mknod(top, b"later", 0o644)
-        await b.setattr(ino, mode=0o600)
+        await (b.setattr(ino, mtime_ns=5) if conflicts else b.setattr(ino, mode=0o600))
         world.cut.clear()
         await a.client.queue.drained()
-        assert await is_absent(b, top, b"new")
-        assert await is_absent(b, top, b"later")
+        assert await is_absent(b, top, b"new") == conflicts
+        assert await is_absent(b, top, b"later") == conflicts
+        assert conflicts or await get(b, top, b"new") == DATA
 
     run(scenario)
 
