@@ -19,7 +19,7 @@ from cfs.core.errors import Refused
 from cfs.core.kv import Store
 from cfs.fs.disk.port import Directory
 from cfs.fs.disk.real import RealDirectory
-from cfs.fs.disk.whole import sync_directory, write_whole
+from cfs.fs.disk.whole import remove_file, sync_directory, write_whole
 from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.membership.process_directory import ProcessDirectory
@@ -93,8 +93,7 @@ def restore(
         raise
     for choice in choices.values():
         chooser.settle(choice)
-    (directory / UNFINISHED).unlink()
-    sync_directory(directory)
+    remove_file(directory / UNFINISHED)
     return Restored(home.membership().name, main.copy, doubts, has_peers, chooser.warnings)
 
 
