@@ -48,6 +48,7 @@ TABLE = {
     10: "temporary keys, notifications, and more in docs/upgrade-reference.md",
     11: "fewer commits for synced changes and for files that pass between clients",
     12: "the protections for one machine and slow links in docs/upgrade-reference.md",
+    13: "S3 users, groups and policies, and more in docs/upgrade-reference.md",
 }
 UNCLEAN_STOPS = 12
 """From this level, a storage node whose disks were not closed is compared with the others."""

@@ -30,6 +30,7 @@ PREVIOUS = {
     9: "90f0599c",
     10: "76352f68",
     11: "3d61758f",
+    12: "07acd77d",
 }
 """The last commit at each later feature level, beside whose nodes this version must run."""
 RELEASED = 11
