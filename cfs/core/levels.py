@@ -58,6 +58,8 @@ SINGLE_COPIES = 12
 """From this level, a machine with a mirrored pair of disks takes writes while only one works."""
 JOINED_DISKS = 12
 """From this level, a node's list of disks marks those that are known to share their device."""
+DISK_DETAILS = 13
+"""From this level, a node's list of disks has their sizes, and the groups that share a device."""
 LOST_DELEGATIONS = 12
 """From this level, a directory records its changes for a client that has lost its delegation."""
 MIRROR_RUNS = 12
