@@ -50,6 +50,12 @@ TABLE = {
     12: "the protections for one machine and slow links in docs/upgrade-reference.md",
     13: "S3 users, groups and policies, and more in docs/upgrade-reference.md",
 }
+KEY_GENERATIONS = 13
+"""From this level, the copies of a metadata mirror carry the generation of their master key."""
+MIRROR_HOLDERS = 13
+"""From this level, a mirrored metadata node records which disks hold its current copies."""
+CHECKED_FILES = 13
+"""From this level, the files `map`, `rebuild`, `genesis` and `session.key` have checksums."""
 UNCLEAN_STOPS = 12
 """From this level, a storage node whose disks were not closed is compared with the others."""
 DISK_BALANCE = 12
