@@ -12,13 +12,12 @@ import heapq
 import random
 import sys
 from collections import defaultdict
-from contextlib import suppress
 from itertools import combinations
 from typing import Any
 
 import trio
 
-from cfs.core.errors import CfsError, Refused
+from cfs.core.errors import FsError, Refused
 from cfs.core.ids import ROOT_INO
 from cfs.fs.store import stats
 from tests.sim import checks, healing, truth
@@ -111,18 +110,20 @@ async def at_rest(scene: Scene) -> Any:
 
 
 async def fill(scene: Scene, prefix: str, count: int = 10_000) -> None:
-    """Write files until there are so many, or until the cluster is full."""
+    """Write files until there are so many, or until the cluster is full.
+
+    The client must then refuse the write. NoSpace means that it has accepted too much.
+    """
 
     async def work(files: Any) -> None:
         for path in (f"/{prefix}{number}" for number in range(count)):
             data = random.Random(path).randbytes(FILE_BYTES)
             try:
                 await files.write_file(path, data, sync=True)
-            except CfsError as error:
+            except FsError as error:
                 if error.errno != errno.ENOSPC:
                     raise
-                with suppress(CfsError):  # the storage nodes may have refused accepted data
-                    await files.unlink(ROOT_INO, path[1:].encode())
+                await files.unlink(ROOT_INO, path[1:].encode())
                 return
             scene.files[path] = data
 

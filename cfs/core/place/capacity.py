@@ -2,7 +2,9 @@
 
 Free space is the amount of new data that still fits: erasure-coded until one storage node is full,
 given its share of the placement groups, and then as `m + 1` replicas in the failure domains that
-have space. In a stack (`stacking`), devices take the place of failure domains.
+have space. In a stack (`stacking`), devices take the place of failure domains. Writers choose the
+places of replicas without knowing their free space, so that part is a lower bound: a client accepts
+data on the strength of this figure.
 
 Each storage class is measured by its own groups, disks and profile. Classes that share
 disks therefore count the same free space.
@@ -11,7 +13,7 @@ disks therefore count the same free space.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, StorageClass
@@ -192,10 +194,27 @@ def _logical_free(
     )
     rest: defaultdict[tuple[str, int], float] = defaultdict(float)
     for node, depth in depths.items():
-        used, spaces = coded * fractions[node], sorted(free[node].values(), reverse=True)
-        if depth == 1:
-            spaces = [sum(spaces)]
-        for at, space in enumerate(spaces):  # no device can have taken more than one part
-            rest[domains[node], at % depth] += max(0.0, space - used / depth)
-    copied = stacking.spread(rest.values(), profile.parity + 1)
+        part = coded * fractions[node] / depth  # no device can have taken more
+        spaces = [sum(free[node].values())] if depth == 1 else free[node].values()
+        for at, space in enumerate(_by_position([max(0.0, s - part) for s in spaces], depth)):
+            rest[domains[node], at] += space
+    copied = _assured(rest.values(), profile.parity + 1)
     return int(coded * profile.data / profile.total + copied)
+
+
+def _by_position(spaces: Iterable[float], depth: int) -> Iterator[float]:
+    """Divide the space of a node's devices among its positions, as evenly as their sizes allow."""
+    ordered = sorted(spaces, reverse=True)
+    left = sum(ordered)
+    for at, largest in enumerate(ordered[:depth]):
+        yield (share := max(largest, left / (depth - at)))
+        left -= share
+
+
+def _assured(spaces: Iterable[float], copies: int) -> float:
+    """Return the bytes that fit as copies in distinct places, whichever places the writers choose.
+
+    Writes go on until all but `copies - 1` places are full. At worst, those are the largest.
+    """
+    filled = sorted(spaces, reverse=True)[copies - 1 :]
+    return max(filled[0], sum(filled) / copies) if filled else 0.0
