@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from cfs.fs.disk.real import RealDirectory
+from cfs.fs.store.engine import FILES_EVERY
 from cfs.fs.store.tidying import SPARE_FILES, Compactor, HolePuncher
 from tests.system.cluster import run, until
 from tests.unit.fs.store.rig import delete, make_put, read, store
@@ -74,6 +75,8 @@ def assert_returned(top, before):
 
 def assert_intact(disk):
     assert all(read(disk, n) == noise(n, BYTES) for n in range(0, COUNT, 4))
+    for _ in range(FILES_EVERY):
+        disk.measure()
     assert not disk.current_warnings()
 
 

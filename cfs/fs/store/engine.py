@@ -21,7 +21,8 @@ Faults: a failed append, sync or punch fences the disk. It then serves reads but
 because data from a failed sync may be in the page cache and not on the disk. The next open bypasses
 the cache for everything not known to be synced, and drops records that the disk lacks. A read error
 counts as a corrupt read. The operator drains or replaces a fenced disk, or reopens it. A disk
-that is read-only when it is opened is fenced from the start.
+that is read-only when it is opened is fenced from the start. The loss of a log file also fences
+the disk, which keeps the descriptor that may still reach the file's data.
 """
 
 from __future__ import annotations
@@ -90,6 +91,10 @@ CONVERTED_MAX = 1000
 """The entries of the index that one step of its conversion handles, while writes may wait."""
 DRIVES_EVERY = 20
 """The measurements after which a disk's drives are detected again, since a volume can move."""
+FILES_EVERY = 4
+"""The fewest measurements between two checks that a disk's log files still exist."""
+FILES_PER_MEASUREMENT = 100
+"""Each such number of log files delays the check by one more, which bounds its cost."""
 PROBE_NAME = "cfs-probe"
 REBUILT_MS = 3_600_000
 """How long the status shows a warning after an index rebuild."""
@@ -326,8 +331,11 @@ class Disk:
                 self._directory.device(),
                 self.detected_class,
             )
-            if next(self._measurements) % DRIVES_EVERY == 0:
+            if (count := next(self._measurements)) % DRIVES_EVERY == 0:
                 self._detect_drives()
+            is_due = count % (FILES_EVERY + len(self._log) // FILES_PER_MEASUREMENT) == 0
+            if count and is_due and self.usable and (lost := self._log.lost_file(self._synced)):
+                self._fence(Corrupt(f"its file {lost} was deleted or cut short"))
         except OSError as error:
             self.measured = error
 

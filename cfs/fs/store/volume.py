@@ -116,6 +116,26 @@ class VolumeLog:
         """List the files that are neither active nor among `occupied`."""
         return sorted(self._numbers - occupied - {self.active})
 
+    def __len__(self) -> int:
+        return len(self._numbers)
+
+    def lost_file(self, synced: int) -> str:
+        """Return the name of a file that has gone, or ends before the position `synced`; else "".
+
+        The open descriptors hide a deletion or replacement by another program. Raises OSError.
+        """
+        numbers, (last, end) = self.numbers(), divmod(synced, 1 << 40)
+        names = set(self._directory.names())
+        for number in (n for n in numbers if n == last or _name(n) not in names):
+            try:  # a listing is no proof of absence
+                with contextlib.closing(self._directory.open(_name(number))) as file:
+                    is_lost = number == last and file.size() < end
+            except FileNotFoundError:
+                is_lost = True
+            if is_lost and number in self._numbers:
+                return _name(number)
+        return ""
+
     def __contains__(self, volume: int) -> bool:
         return volume in self._numbers
 
@@ -248,8 +268,8 @@ class VolumeLog:
     def remove(self, volume: int) -> None:
         """Remove a fragment log file without live records; durable after `sync_names`."""
         assert volume != self.active
+        self._numbers.discard(volume)  # first, so that `lost_file` does not miss it
         self._directory.remove(_name(volume))
-        self._numbers.discard(volume)
         self._allocated.pop(volume, None)
         self._files.retire(volume)
 

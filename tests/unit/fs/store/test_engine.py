@@ -10,7 +10,7 @@ import pytest
 
 from cfs.core.errors import Corrupt, NoSpace, NotFound, Refused, Unavailable
 from cfs.fs.store.buffered import IndexDamaged
-from cfs.fs.store.engine import Disk
+from cfs.fs.store.engine import FILES_EVERY, Disk
 
 from .rig import Rig, delete, listing, make_put, read, segment_of, store
 
@@ -447,6 +447,61 @@ def test_the_last_warning_of_a_fenced_disk_has_its_action(code: int, action: str
         read(disk, 1)
     _, last = disk.current_warnings()
     assert [text for text in ("replace it", "drain it") if text in last] == [action]
+
+
+def measure_until_checked(disk: Disk) -> None:
+    for _ in range(FILES_EVERY):
+        disk.measure()
+
+
+@pytest.mark.parametrize("fault", ["old deleted", "active deleted", "replaced by an older copy"])
+def test_a_log_file_that_is_lost_under_an_open_disk_fences_it(fault: str):
+    rig = Rig(volume=4096)
+    disk = rig.open()
+    store(disk, make_put(1, b"one"))
+    store(disk, make_put(2, b"two"))
+    disk.checkpoint()
+    name = "00000001.volume" if fault == "old deleted" else "00000002.volume"
+    rig.directory.remove(name)
+    if fault == "replaced by an older copy":
+        rig.directory.open(name, create=True)
+    measure_until_checked(disk)
+    assert not disk.usable
+    assert name in disk.current_warnings()[-1]
+    assert (read(disk, 1), read(disk, 2)) == (b"one", b"two")
+    disk.close()
+    reopened = rig.open()
+    assert reopened.usable
+    assert reopened.counts().lost_ms
+
+
+def test_a_log_file_that_the_disk_removes_itself_is_not_lost():
+    rig = Rig(volume=4096)
+    disk = rig.open()
+    store(disk, make_put(1, b"one"))
+    store(disk, make_put(2, b"two"))
+    delete(disk, 1)
+    remove = rig.directory.remove
+
+    def remove_during_a_check(name: str) -> None:
+        remove(name)
+        measure_until_checked(disk)
+
+    rig.directory.remove = remove_during_a_check  # type: ignore[method-assign]
+    disk.checkpoint()
+    assert "00000001.volume" not in rig.directory.names()
+    assert disk.usable
+
+
+def test_the_logs_of_a_large_disk_are_checked_less_often(monkeypatch):
+    monkeypatch.setattr("cfs.fs.store.engine.FILES_PER_MEASUREMENT", 1)
+    rig = Rig()
+    disk = rig.open()
+    rig.directory.remove("00000001.volume")
+    measure_until_checked(disk)
+    assert disk.usable
+    disk.measure()
+    assert not disk.usable
 
 
 def test_a_failing_disk_is_fenced_and_still_serves_reads():
