@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import os
 import pwd
-import re
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
@@ -64,9 +63,9 @@ def require_visible(disk: Path, unit: str = units.UNITS[Role.STORAGE]) -> None:
 def require_open(disks: Iterable[Path], stat: StoreStat) -> None:
     """Raise Refused, with the node's own reason, if a running node does not use a disk."""
     usable = {disk.name for disk in stat.disks if disk.usable}
+    causes = {code.disk: text for text, code in stat.coded_warnings}
     for disk in disks:
-        named = re.compile(rf"(?<!\S){re.escape(str(disk))}(?![^\s:/])")
-        if str(disk) not in usable and (cause := next(filter(named.search, stat.warnings), "")):
+        if str(disk) not in usable and (cause := causes.get(str(disk))):
             raise Refused(
                 f"the cluster runs, but the unit {units.UNITS[Role.STORAGE]} cannot use --disk "
                 f"{quoted(disk)}: {cause}"

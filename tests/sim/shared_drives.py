@@ -88,7 +88,46 @@ async def no_rebuild_puts_fragments_together(scene: Scene) -> None:
     assert (KIND in status.problem_kinds, fragments_on_a_drive(scene)) == (False, 1)
 
 
+async def _share_a_drive(scene: Scene) -> None:
+    put_on_one_drive(scene, 0, 1)
+    await status_with(scene, lambda status: "device_shared" in status.problem_kinds)
+    await healing.write(scene, "old", 8)
+    await trio.sleep(6)  # the list of disks is written
+
+
+async def _survived_without(scene: Scene, count: int) -> int:
+    status = await status_with(scene, lambda status: f"lacks {count} of" in str(status.problems))
+    assert ("may be unreadable" in str(status.causes)) == (status.disks_survive < 0)
+    return status.disks_survive
+
+
+async def a_lost_drive_counts_once(scene: Scene) -> None:
+    await _share_a_drive(scene)
+    for number in (0, 1):
+        disks(scene)[number].vanish()
+    assert await _survived_without(scene, 2) == 0
+    await healing.write(scene, "new", 4)
+    async with stopped(scene.cluster, scene.cluster.machines[NAME]):
+        pass
+    await trio.sleep(5)
+    assert await _survived_without(scene, 2) == 0
+
+
+async def disks_of_a_drive_that_fail_apart_count_twice(scene: Scene) -> None:
+    """The second may have received other fragments of the segments on the first."""
+    await _share_a_drive(scene)
+    disks(scene)[0].vanish()
+    assert await _survived_without(scene, 1) == 0
+    await healing.write(scene, "new", 8)
+    await trio.sleep(6)
+    async with stopped(scene.cluster, scene.cluster.machines[NAME]):
+        disks(scene)[1].vanish()
+    assert await _survived_without(scene, 2) == -1
+
+
 SHAPES = {
+    a_lost_drive_counts_once: shape((SIZE,) * 5),
+    disks_of_a_drive_that_fail_apart_count_twice: shape((SIZE,) * 5),
     stored_fragments_move_apart: shape((SIZE,) * 7, profile="4+2"),
     a_node_with_too_few_drives_takes_writes: shape((SIZE,) * 6),
     no_rebuild_puts_fragments_together: shape((SIZE,) * 4),

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 from pathlib import Path
 from typing import Annotated
 
@@ -19,6 +20,7 @@ import typer
 from cfs.cli.handover import group_after_transfer, require_safe_disk
 from cfs.cli.node_files import acting_as_owner, pin
 from cfs.cli.output.report import Json, report
+from cfs.cli.output.totals import size
 from cfs.cli.units import start_command
 from cfs.core.api.cluster import ClusterMap, Role
 from cfs.core.errors import NotFound, Refused
@@ -28,6 +30,9 @@ from cfs.fs.node import processes
 from cfs.fs.node.ports import SystemPorts
 from cfs.fs.store.identity import read_disk_id
 from cfs.fs.store.ledger import FILE_NAME, Ledger, OwnedDisk
+
+SAME_SIZE_SHARE = 0.95
+"""A replacement counts as smaller below this share. File systems differ in their overhead."""
 
 
 def replace_disk(
@@ -51,6 +56,7 @@ def replace_disk(
         ledger = Ledger(ports.note(FILE_NAME), str(directory))
         owned, lost = _find_lost(ports, ledger, directory, disk)
     warning = "" if unmounted else _check_mounted(ports, lost)
+    warning += _check_size(lost)
     given_up = msgspec.structs.replace(
         lost, given_up=True, mount_point=msgspec.UNSET if unmounted else lost.mount_point
     )
@@ -92,6 +98,22 @@ def _check_mounted(ports: SystemPorts, lost: OwnedDisk) -> str:
     if lost.mount_point or current not in ("/", mount_point(ports.directory)):
         return ""
     return f"that path is on the file system at {current}: if it needs a disk, mount that now\n"
+
+
+def _check_size(lost: OwnedDisk) -> str:
+    """Return a warning if the new disk is smaller than the one whose data it has to take."""
+    if lost.removed or not lost.size:
+        return ""
+    try:
+        usage = shutil.disk_usage(lost.path)
+    except OSError:
+        return ""  # the node reports that
+    if (total := usage.used + usage.free) >= SAME_SIZE_SHARE * lost.size:
+        return ""
+    return (
+        f"the new disk has {size(total)}, and the old one had {size(lost.size)}: if the lost data "
+        "does not fit, add another disk (cfs node add-disk)\n"
+    )
 
 
 def _find_lost(

@@ -146,8 +146,13 @@ def _plain_node(node: NodeStatus) -> dict[str, Any]:
 
 def _plain_store(store: StoreStat) -> dict[str, Any]:
     disks = [{**_as_dict(d), "disk_id": d.disk_id.hex()} for d in store.disks]
-    parts = {"tier": store.tier, "scrub": store.scrub}
-    return {**_as_dict(store), "disks": disks, **{n: p and _as_dict(p) for n, p in parts.items()}}
+    return _as_dict(store) | {
+        "disks": disks,
+        "tier": store.tier and _as_dict(store.tier),
+        "scrub": store.scrub and _as_dict(store.scrub),
+        "warning_codes": [_as_dict(code) for code in store.warning_codes],
+        "disk_groups": [[disk_id.hex() for disk_id in group] for group in store.disk_groups],
+    }
 
 
 def _as_dict(value: msgspec.Struct) -> dict[str, Any]:

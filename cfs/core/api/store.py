@@ -6,6 +6,7 @@ success, other bytes under the same name are refused.
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Iterable
 from typing import Annotated
 
@@ -217,6 +218,24 @@ class DiskStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         return self.drive or self.device
 
 
+class WarningKind(enum.StrEnum):
+    """The kinds of a storage node's warnings that the status treats specially."""
+
+    FAULT = "fault"
+    FULL = "full"
+    REBUILT = "rebuilt"
+    """The disk's index was rebuilt. If that revealed a loss, `lost_ms` says so."""
+
+
+class WarningCode(msgspec.Struct, frozen=True, array_like=True):
+    """The subject of one of a storage node's warnings."""
+
+    disk: str
+    """The disk's name, as in `DiskStat`."""
+    kind: str = WarningKind.FAULT.value
+    """A `WarningKind`. One from a later release counts as a fault."""
+
+
 class StoreStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """State and counters of a storage node; all bytes unless the name says otherwise."""
 
@@ -258,6 +277,21 @@ class StoreStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """None from a node of release 1.1 or earlier."""
     is_balancing: bool = False
     """Whether fragments are moving from its fuller disks to its emptier ones."""
+    warning_codes: tuple[WarningCode, ...] = ()
+    """One for each of the `warnings`; empty from release 1.2 or earlier."""
+    disk_groups: tuple[tuple[bytes, ...], ...] = ()
+    """Sets of disk ids, including missing ones, that hold at most one fragment of any segment."""
+
+    @property
+    def coded_warnings(self) -> list[tuple[str, WarningCode]]:
+        """The warnings with their codes. Without a code, only the disks in `disks` are known."""
+        if self.warning_codes:
+            return list(zip(self.warnings, self.warning_codes, strict=False))
+        named = {f"disk {d.name}{end}": d.name for d in self.disks for end in " :"}
+        return [
+            (text, WarningCode(next((named[s] for s in named if text.startswith(s)), text)))
+            for text in self.warnings
+        ]
 
     @property
     def usable_disks(self) -> tuple[bytes, ...]:

@@ -9,7 +9,9 @@ own directory:
              path is no longer configured; removed from the list once the loss is recorded),
              removed (only if true: the disk was drained, from feature level 7),
              mount_point (of the disk's file system; from feature level 8),
-             joined (only if true: see `sharing`; from feature level 12)
+             joined (only if true: see `sharing`; from feature level 12),
+             size (of the file system in bytes, when the disk was opened; from feature level 13),
+             group (the same for the members of a group: see `sharing`; from feature level 13)
     check    in later formats: see `formats.check_of`
 
 `check_disks` compares the list with the configured paths before anything is created there:
@@ -54,6 +56,8 @@ class OwnedDisk(msgspec.Struct, frozen=True, kw_only=True):
     removed: bool | msgspec.UnsetType = msgspec.UNSET
     mount_point: str | msgspec.UnsetType = msgspec.UNSET
     joined: bool | msgspec.UnsetType = msgspec.UNSET
+    size: int | msgspec.UnsetType = msgspec.UNSET
+    group: str | msgspec.UnsetType = msgspec.UNSET
 
     def unmounted_text(self, mount_point: str) -> str:
         """Describe the fault if the disk's path is now on a file system further up; else ""."""

@@ -16,6 +16,7 @@ import errno
 from collections.abc import Awaitable, Callable, Collection, Sequence
 
 import trio
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from cfs.core import levels
@@ -72,6 +73,7 @@ class DiskOpener:
         self._served = served
         self._cluster_map = cluster_map
         self._mount_points: dict[str, str] = {}
+        self._sizes: dict[str, int] = {}
         self._reserve_bytes = reserve_bytes
         self._disks: dict[str, Disk] = {}
         self._handles: dict[str, DiskHandle] = {}
@@ -90,14 +92,20 @@ class DiskOpener:
         self._busy: dict[str, trio.Event] = {}
         """The paths that a thread is probing, opening or closing."""
         self.sharing = Sharing()
-        self._listed_as_joined: set[bytes] = set()
+        self._listed: Sequence[OwnedDisk] | None = None
+        """The list of disks as `open` has last read or written it; None before that."""
 
     @property
     def has_pending(self) -> bool:
         """Whether another call of `open` may return more disks, or update their list."""
-        joined = {disk.disk_id for disk in self._disks.copy().values()} & self.sharing.joined
-        is_outdated = self._lists_joined and joined - self._listed_as_joined
+        entries = (self._entry(path, disk) for path, disk in self._disks.copy().items())
+        is_outdated = self._ledger and not set(entries).issubset(self._listed or ())
         return bool(self.failed or self.removed or self._unclaimed or is_outdated)
+
+    @property
+    def failures(self) -> dict[str, str]:
+        """The messages in `failed`, by the names of the disks."""
+        return {self._paths[path].name: text for path, text in self.failed.copy().items()}
 
     def extend(self, disks: Sequence[DiskPath]) -> None:
         """Add configured paths, for the next `open`."""
@@ -112,8 +120,9 @@ class DiskOpener:
         """
         async with self._changing:
             listed = await self._threads.run(self._ledger.read) if self._ledger else None
-            self._listed_as_joined = {bytes.fromhex(d.disk_id) for d in listed or () if d.joined}
-            self.sharing.joined |= self._listed_as_joined
+            if self._listed is None:
+                self._recall_sharing(listed or ())
+            self._listed = listed or ()
             for path in (disk.path for disk in listed or () if disk.given_up):
                 self._broken.pop(path, None)
                 self._too_new.pop(path, None)
@@ -155,7 +164,7 @@ class DiskOpener:
             )
             if path is None:
                 raise Unavailable("the disk is missing: mount it, or cancel its drain")
-            entry = replace(self._entry(path), removed=True)
+            entry = replace(self._entry(path, self._disks[path]), removed=True)
             try:
                 await self._threads.run(self._list_as_removed, entry)
             except OSError as error:
@@ -214,10 +223,31 @@ class DiskOpener:
         depth = stacking.depth_of(cluster_map.placement if cluster_map else (), self._node_id)
         self.sharing.assign(list(self._disks.values()), working, depth)
 
+    def _recall_sharing(self, listed: Sequence[OwnedDisk]) -> None:
+        self.sharing.joined |= {bytes.fromhex(disk.disk_id) for disk in listed if disk.joined}
+        for group in {disk.group for disk in listed if disk.group}:
+            self.sharing.form_group(bytes.fromhex(d.disk_id) for d in listed if d.group == group)
+
     @property
-    def _lists_joined(self) -> bool:
+    def _level(self) -> int:
         cluster_map = self._cluster_map()
-        return bool(self._ledger and cluster_map and cluster_map.level >= levels.JOINED_DISKS)
+        return levels.OLDEST if cluster_map is None else cluster_map.level
+
+    def _entry(self, path: str, disk: Disk) -> OwnedDisk:
+        """Return the entry of an open disk for the list of disks."""
+        entry, level = OwnedDisk(disk_id=disk.disk_id.hex(), path=path), self._level
+        if level >= levels.MOUNT_POINTS:
+            entry = replace(entry, mount_point=self._mount_points.get(path) or UNSET)
+        if level >= levels.JOINED_DISKS and disk.disk_id in self.sharing.joined:
+            entry = replace(entry, joined=True)
+        if level >= levels.DISK_DETAILS:
+            entry = replace(entry, size=self._sizes[path])
+        return self._with_group(entry)
+
+    def _with_group(self, entry: OwnedDisk) -> OwnedDisk:
+        groups = self.sharing.groups if self._level >= levels.DISK_DETAILS else {}
+        names = {member.hex(): min(group).hex() for member, group in groups.items()}
+        return replace(entry, group=names.get(entry.disk_id, UNSET))
 
     def _given_up(self, listed: Sequence[OwnedDisk]) -> list[Disk]:
         ids = {disk.disk_id for disk in listed if disk.given_up}
@@ -279,16 +309,6 @@ class DiskOpener:
 
     # --- blocking
 
-    def _entry(self, path: str) -> OwnedDisk:
-        """Return the entry of an open disk for the list of disks."""
-        entry = OwnedDisk(disk_id=self._disks[path].disk_id.hex(), path=path)
-        if self._lists_joined and self._disks[path].disk_id in self.sharing.joined:
-            entry = replace(entry, joined=True)
-        cluster_map, mount_point = self._cluster_map(), self._mount_points.get(path)
-        if mount_point and cluster_map is not None and cluster_map.level >= levels.MOUNT_POINTS:
-            return replace(entry, mount_point=mount_point)
-        return entry
-
     def _list_as_removed(self, entry: OwnedDisk) -> None:
         if self._ledger is not None:
             others = [disk for disk in self._ledger.read() or () if disk.disk_id != entry.disk_id]
@@ -327,7 +347,6 @@ class DiskOpener:
         return check_disks(self._ledger.read(), probes, served=self._served(), directory=directory)
 
     def _open(self, path: DiskPath, handle: DiskHandle | None) -> bool:
-        cluster_map = self._cluster_map()
         try:
             handle = handle or path.open(True)
             if handle.files and read_identity(handle.directory, handle.name) is None:
@@ -346,7 +365,7 @@ class DiskOpener:
                 open_store=handle.open_store,
                 open_dedupe=handle.open_dedupe,
                 files=handle.files,
-                level=levels.OLDEST if cluster_map is None else cluster_map.level,
+                level=self._level,
                 clock=self._clock,
                 reserve_bytes=self._reserve_bytes,
             )
@@ -354,6 +373,7 @@ class DiskOpener:
             self.failed[path.path] = self._record_error(path, error)
             self._unlock(path, handle)
             return False
+        self._sizes[path.path] = disk.space()[0]
         self._disks[path.path], self._handles[path.path] = disk, handle
         return True
 
@@ -392,10 +412,10 @@ class DiskOpener:
                 LOG.error("loss_not_noted", error=str(error), advice="restart this node")
                 return
         listed = self._ledger.read()
-        current = [self._entry(path) for path in list(self._disks)]
+        current = [self._entry(path, disk) for path, disk in self._disks.copy().items()]
         open_ids, paths = {disk.disk_id for disk in current}, {disk.path for disk in current}
         current += [
-            disk
+            self._with_group(disk)
             for disk in listed or ()
             if not disk.removed
             and disk not in verdict.lost
@@ -407,6 +427,7 @@ class DiskOpener:
             current += [OwnedDisk(disk_id="", path=path) for path in self.failed]
         if set(current) != set(listed or ()):
             self._ledger.write(current)
+        self._listed = current
 
 
 def _slow(path: DiskPath) -> str:

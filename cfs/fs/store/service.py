@@ -226,11 +226,13 @@ class StorageService:
 
     def stat(self) -> StoreStat:
         """Return the node's statistics, from memory."""
-        stat = stat_of(self._committers, self._opener.failed.values())
+        stat = stat_of(self._committers, self._opener.failures)
         self._single_copies.report(stat.disks)
-        is_balancing = self._balancing_until is not None
         return msgspec.structs.replace(
-            stat, disks=self._removed + stat.disks, is_balancing=is_balancing
+            stat,
+            disks=self._removed + stat.disks,
+            is_balancing=self._balancing_until is not None,
+            disk_groups=tuple(sorted({tuple(sorted(g)) for g in self.sharing.groups.values()})),
         )
 
     def histories(self) -> list[list[DiskMark]]:
@@ -594,6 +596,9 @@ class StorageService:
         """Store a fragment. In a stack its claim outlasts a cancellation, as the write does."""
         with trio.CancelScope(shield=len(self._stack(put.segment).positions) > 1):
             await committer.submit(put)
+            working = (c for c in self._committers if c.disk.is_sound and not c.is_hung)
+            beside = (c.disk.disk_id for c in working if device_of(c) == device_of(committer))
+            self.sharing.note_write(committer.disk.disk_id, beside)
 
     def _stack(self, segment: bytes) -> Stack:
         return Stack(self._cluster_map(), self._node_id, segment)

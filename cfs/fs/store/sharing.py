@@ -9,6 +9,10 @@ A node that is left with too few devices for its stacks could neither move those
 writes. Its disks therefore go on counting separately, and stay `shared`. That does not apply to a
 *joined* disk: one that shared its device when it was added, or whose device has passed a check.
 So neither a new disk nor the loss of one leads to such a layout.
+
+The disks of a device that has passed a check form a *group*, which holds at most one fragment of a
+segment. A group outlasts its device, so that the status counts the loss of that device once. It
+splits when one member stores a fragment without regard to another.
 """
 
 from __future__ import annotations
@@ -28,6 +32,8 @@ class Sharing:
         self.unchecked: set[frozenset[Disk]] = set()
         """The disks of each device that counts as one, but may hold a segment twice."""
         self._checked: set[frozenset[Disk]] = set()
+        self.groups: dict[bytes, frozenset[bytes]] = {}
+        """The group of each disk that has one, by their ids."""
 
     def admit(self, new: Collection[Disk], disks: Iterable[Disk]) -> None:
         """Join those of the `new`, empty disks that share their device with any of `disks`."""
@@ -69,6 +75,18 @@ class Sharing:
             self.joined.update(disk.disk_id for disk in disks)
             for disk in disks:
                 disk.shared = ""
+            self.form_group(disk.disk_id for disk in disks)
+
+    def form_group(self, disk_ids: Iterable[bytes]) -> None:
+        """Make some disks a group, and take them out of their former ones."""
+        group = frozenset(disk_ids)
+        groups = {former - group for former in self.groups.values()} | {group}
+        self.groups = {member: each for each in groups if len(each) > 1 for member in each}
+
+    def note_write(self, disk_id: bytes, beside: Iterable[bytes]) -> None:
+        """Record that a disk has stored a fragment, which was kept apart from those `beside` it."""
+        if (group := self.groups.get(disk_id)) and (kept := group.intersection(beside)) != group:
+            self.form_group(kept | {disk_id})
 
 
 def _by_device(disks: Iterable[Disk]) -> dict[str, list[Disk]]:

@@ -2,27 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
-from cfs.core.api.store import DiskStat, StoreStat
+from cfs.core.api.store import DiskStat, StoreStat, WarningCode, WarningKind
 from cfs.core.api.tier import TierStat
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.engine import FULL_BYTES, Measured
 
 
-def stat_of(committers: Sequence[Committer], failed: Iterable[str]) -> StoreStat:
-    """Aggregate the open disks' statistics; `failed` has the errors of the other disks."""
-    warnings = [*failed]
+def stat_of(committers: Sequence[Committer], failed: Mapping[str, str]) -> StoreStat:
+    """Aggregate the open disks' statistics; `failed` has the other disks' errors by their names."""
+    warnings = [(text, WarningCode(name)) for name, text in failed.items()]
     disks = disk_stats(committers)
     allocated = index_bytes = 0
     full = True
     for committer in committers:
         disk = committer.disk
-        warnings += disk.current_warnings()
+        kinds = {disk.warnings.get("rebuilt"): WarningKind.REBUILT}
+        warnings += [
+            (text, WarningCode(disk.name, kinds.get(text, WarningKind.FAULT)))
+            for text in disk.current_warnings()
+        ]
         if isinstance(measured := disk.measured, OSError):
-            warnings.append(
+            text = (
                 f"disk {disk.name}: {measured}: check its health, and replace it if it has failed"
             )
+            warnings.append((text, WarningCode(disk.name)))
             continue
         size, free = disk.space()
         allocated += measured.allocated
@@ -32,7 +37,8 @@ def stat_of(committers: Sequence[Committer], failed: Iterable[str]) -> StoreStat
         if disk.usable and free >= FULL_BYTES:
             full = False
         elif disk.usable:
-            warnings.append(_full_text(disk.name, size, disk.reserve_bytes))
+            text = _full_text(disk.name, size, disk.reserve_bytes)
+            warnings.append((text, WarningCode(disk.name, WarningKind.FULL)))
     totals = [committer.disk.counts().total for committer in committers]
     return StoreStat(
         capacity=sum(d.size for d in disks if d.usable),
@@ -45,7 +51,8 @@ def stat_of(committers: Sequence[Committer], failed: Iterable[str]) -> StoreStat
         sealed_bytes=sum(t.sealed for t in totals),
         corrupt_reads=sum(c.disk.counts().corrupt_reads for c in committers),
         full=full and any(d.usable for d in disks),
-        warnings=tuple(warnings),
+        warnings=tuple(text for text, _ in warnings),
+        warning_codes=tuple(code for _, code in warnings),
         disks=tuple(disks),
         lost_ms=max((c.disk.counts().lost_ms for c in committers), default=0),
         queued_bytes=sum(c.client_peak() for c in committers),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 from pathlib import Path
@@ -16,6 +17,7 @@ from cfs.cli.commands.replace_disk import disk_at, replace_disk
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.disk.advice import one_line
 from cfs.fs.disk.media import FileSystem
+from cfs.fs.disk.real import RealDirectory
 from cfs.fs.disk.whole import RealStateFile
 from cfs.fs.membership.directory import Membership
 from cfs.fs.node.ports import SystemPorts
@@ -152,6 +154,20 @@ def test_a_replacement_must_be_mounted_if_the_lost_disk_was(node: Path, capsys):
 def test_a_replacement_gets_a_warning_if_the_former_mount_point_is_unknown(node: Path, capsys):
     replace_disk(node, node / "b")
     assert "if it needs a disk, mount that now" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("factor", "fields", "is_warned"),
+    [(2, {}, True), (1.01, {}, False), (0.5, {}, False), (2, {"removed": True}, False)],
+)
+def test_a_smaller_replacement_gets_a_warning(node: Path, capsys, factor, fields, is_warned):
+    (node / "b").mkdir()
+    with contextlib.closing(RealDirectory(node / "b")) as directory:
+        former = int(factor * directory.usage()[0])
+    lost = OwnedDisk(disk_id="bb", path=f"{node}/b", size=former, **fields)
+    Ledger(RealStateFile(node / FILE_NAME), str(node)).write([lost])
+    replace_disk(node, node / "b", unmounted=True)
+    assert ("and the old one had" in capsys.readouterr().out) == is_warned
 
 
 def test_the_disk_of_another_node_is_reported_with_the_name_of_its_machine(node: Path):

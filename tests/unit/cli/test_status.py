@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import re
 
 import msgspec
@@ -15,7 +16,7 @@ from cfs.cli.output import overview
 from cfs.cli.output.overview import ROWS_MAX, UNBOUNDED, Overview
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role
 from cfs.core.api.root import Heartbeat, NodeStatus, Status
-from cfs.core.api.store import StoreStat
+from cfs.core.api.store import StoreStat, WarningCode
 from cfs.core.api.workers import WorkerStatus
 from cfs.fs.root.cluster.health import conditions
 
@@ -37,7 +38,13 @@ def status(*names: str, down: frozenset[int] = frozenset(), warning: str = "") -
         )
         for number, name in enumerate(names)
     )
-    store = StoreStat(free=1234 << 30, allocated=56 << 20, warnings=(warning,) if warning else ())
+    store = StoreStat(
+        free=1234 << 30,
+        allocated=56 << 20,
+        warnings=(warning,) if warning else (),
+        warning_codes=(WarningCode("/a"),) if warning else (),
+        disk_groups=((b"a", b"b"),),
+    )
     return Status(
         map=ClusterMap(
             epoch=1234,
@@ -130,6 +137,12 @@ def test_without_a_terminal_every_node_and_problem_has_one_line(
     overview.show(status(LONG, "s2"))
     lines = capsys.readouterr().out.splitlines()
     assert f"! {PROBLEM}" in lines
+
+
+def test_json_has_the_codes_of_the_warnings_and_the_groups_of_disks() -> None:
+    [node] = json.loads(json.dumps(as_plain(status("a", warning="words"))))["nodes"]
+    assert node["heartbeat"]["store"]["warning_codes"] == [{"disk": "/a", "kind": "fault"}]
+    assert node["heartbeat"]["store"]["disk_groups"] == [["61", "62"]]
 
 
 def test_json_has_the_survivable_losses_or_null_from_an_older_leader() -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from cfs.cli import handover, unit_disks, units
-from cfs.core.api.store import DiskStat, StoreStat
+from cfs.core.api.store import DiskStat, StoreStat, WarningCode
 from cfs.core.errors import CfsError, Refused
 from tests.unit.cli.places import create, mount, rights, tmp_path
 
@@ -101,7 +101,8 @@ def test_a_disk_that_the_running_node_does_not_use_is_reported_in_its_words():
         name="/srv/a", disk_id=b"a", device="", size=1, free=1, reserve=0, usable=True, stored=0
     )
     warnings = ("disk /srv/a is full", "disk /srv/bb cannot be opened (Permission denied)")
-    stat = StoreStat(capacity=1, free=1, fragments=0, stored=0, disks=(used,), warnings=warnings)
+    codes = (WarningCode("/srv/a", "full"), WarningCode("/srv/bb"))
+    stat = StoreStat(disks=(used,), warnings=warnings, warning_codes=codes)
     unit_disks.require_open([Path("/srv/a"), Path("/srv/b")], stat)
     with pytest.raises(Refused, match=r"cannot use --disk /srv/bb: .*Permission denied"):
         unit_disks.require_open([Path("/srv/a"), Path("/srv/bb")], stat)

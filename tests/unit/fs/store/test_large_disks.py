@@ -13,6 +13,7 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from cfs.core import levels
 from cfs.core.api.disks import DrainDisk
 from cfs.core.api.store import FindChunks, GetFragment, ListFragments, PublishChunks
 from cfs.core.errors import Corrupt, NoSpace, NotFound, Unavailable
@@ -423,7 +424,8 @@ def test_listings_and_drains_take_many_pages(monkeypatch):
     monkeypatch.setattr(service, "LIST_LIMIT_MAX", 7)
     for name in ("STEP_FRAGMENTS_MAX", "STEP_SEGMENTS_MAX", "COPIES_AT_ONCE"):
         monkeypatch.setattr(drainer, name, 2)
-    node, refs = Node([Rig(), Rig()]), tuple(ref(number, number) for number in range(30))
+    node = Node([Rig(), Rig()], levels.newest())
+    refs = tuple(ref(number, number) for number in range(30))
 
     async def body():
         await node.put(*range(30))

@@ -256,6 +256,28 @@ def test_new_disks_on_one_device_are_listed_as_joined(tmp_path: Path, level: int
     assert count == (2 if level == levels.JOINED_DISKS else 0)
 
 
+@pytest.mark.parametrize("level", [levels.DISK_DETAILS - 1])
+def test_a_running_node_lists_the_sizes_once_the_level_allows(tmp_path: Path, monkeypatch, level):
+    monkeypatch.setattr("cfs.fs.store.service.POLL_S", 0.05)
+    world = Node1(tmp_path)
+    world.map = msgspec.structs.replace(world.map, level=level)
+    service = world.node("a")
+
+    async def main() -> None:
+        async with trio.open_nursery() as nursery:
+            await nursery.start(service.run)
+            assert "size" not in (tmp_path / FILE_NAME).read_text().replace(str(tmp_path), "")
+            world.map = msgspec.structs.replace(world.map, level=level + 1)
+            with trio.fail_after(20):
+                while service._opener.has_pending:  # noqa: ASYNC110 - no event to wait for
+                    await trio.sleep(0.05)
+            [listed] = world.ledger().read() or ()
+            assert listed.size == pytest.approx(service.stat().capacity, rel=0.01)
+            nursery.cancel_scope.cancel()
+
+    trio.run(main)
+
+
 def test_removing_a_disk_records_its_fragments_as_lost(tmp_path: Path):
     world = Node1(tmp_path)
     world.serve("a", "b")
@@ -286,4 +308,13 @@ def test_the_golden_bytes_of_a_disk_with_its_mount_point(tmp_path: Path):
     assert b"".join((tmp_path / FILE_NAME).read_bytes().split()) == (
         b'{"format":1,"disks":[{"disk_id":"aa","path":"/srv/d","given_up":false,'
         b'"mount_point":"/srv"}]}'
+    )
+
+
+def test_the_golden_bytes_of_a_disk_with_its_size_and_group(tmp_path: Path):
+    ledger = Ledger(RealStateFile(tmp_path / FILE_NAME), "/node")
+    ledger.write([OwnedDisk(disk_id="bb", path="/srv/d", size=4096, group="aa")])
+    assert b"".join((tmp_path / FILE_NAME).read_bytes().split()) == (
+        b'{"format":1,"disks":[{"disk_id":"bb","path":"/srv/d","given_up":false,'
+        b'"size":4096,"group":"aa"}]}'
     )

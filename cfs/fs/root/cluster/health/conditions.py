@@ -8,13 +8,12 @@ them.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
 from cfs.core.api.cluster import ClusterMap, NodeState, Role
 from cfs.core.api.root import Heartbeat, NodeStatus
 from cfs.core.api.session import LossReport
-from cfs.core.api.store import StoreStat
+from cfs.core.api.store import StoreStat, WarningKind
 from cfs.core.api.workers import WorkerStatus
 from cfs.core.kv import Reader
 from cfs.core.place.replicas import REPLICAS, size_of
@@ -43,8 +42,6 @@ CERTIFICATE_MS = 5 * DAY_MS
 """Remaining certificate lifetime below which renewal, due at half-life, must be failing."""
 _OFFLINE = (NodeState.DOWN, NodeState.OUT)
 _EXPECTED = (NodeState.IN, NodeState.DRAINING)
-_DISK_WARNING = re.compile(r"disk (.+?)(?:: | failed \(| accepts no )")
-"""Finds the disk in the warnings of which one disk can have several."""
 _UNAVAILABLE = Effect(Role.META, "some files are unavailable")
 _BLOCKED = Effect(Role.STORAGE, "writes are blocked")
 MIXED = "most nodes run"
@@ -633,7 +630,8 @@ def complaints(
 ) -> tuple[tuple[Problem, ...], tuple[Problem, ...]]:
     """Return the storage nodes' warnings about their disks, as troubles and notes.
 
-    A disk that is out of use is only noted once the cluster no longer misses its data.
+    A disk that is out of use is only noted once the cluster no longer misses its data. So is the
+    rebuild of an index, which is over.
     """
     by_id = {record.node.node_id: record for record in node_records}
     troubles: list[Problem] = []
@@ -641,16 +639,18 @@ def complaints(
     for node, stat in _running_stores(nodes):
         record = by_id.get(node.node_id)
         is_missed = record is None or disks_lacking(record, stat) or lacks_fragments(record, stat)
-        in_use = tuple(f"disk {d.name}{end}" for d in stat.disks if d.usable for end in " :")
-        full = {f"disk {d.name} is full": Cause(None, node.node_id, d.name) for d in stat.disks}
-        for warning in stat.warnings:
-            link = full.get(warning.rpartition(": ")[0])
-            if not warning.startswith(in_use):
-                role = Role.STORAGE if record is None or disks_lacking(record, stat) else None
-                named = _DISK_WARNING.match(warning)
-                link = Cause(role, node.node_id, named[1] if named else warning)
+        role = Role.STORAGE if record is None or disks_lacking(record, stat) else None
+        in_use = {disk.name for disk in stat.disks if disk.usable}
+        for warning, code in stat.coded_warnings:
+            link: Cause | None = Cause(role, node.node_id, code.disk)
+            is_trouble = bool(is_missed)
+            if code.disk in in_use:
+                link = (
+                    Cause(None, node.node_id, code.disk) if code.kind == WarningKind.FULL else None
+                )
+                is_trouble = code.kind != WarningKind.REBUILT
             problem = Problem(kinds.DISK_COMPLAINT, f"storage node {node.name}: {warning}", link)
-            (troubles if is_missed or warning.startswith(in_use) else notes).append(problem)
+            (troubles if is_trouble else notes).append(problem)
     return tuple(troubles), tuple(notes)
 
 

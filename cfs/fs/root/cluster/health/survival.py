@@ -107,8 +107,13 @@ def absences(
 
 
 def _affected_disks(record: NodeRecord, stats: StoreStat) -> int:
-    """Count the disks that may have lost fragments. A replaced disk's loss is noted on another."""
-    lacking = disks_lacking(record, stats)
+    """Count the disks that may have lost fragments. A replaced disk's loss is noted on another.
+
+    Missing disks that shared a device count as one.
+    """
+    missing = set(record.disks).difference(stats.usable_disks)
+    repeated = sum(max(0, len(missing.intersection(group)) - 1) for group in stats.disk_groups)
+    lacking = len(missing) - repeated
     sole = set(record.sole_disks)
     noted = sum(disk.lost_ms > record.mended_ms or disk.disk_id in sole for disk in stats.disks)
     reverted = record.suspected_disks if record.is_suspected else 0

@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from cfs.core.api.scrub import Finding
+from cfs.core.api.store import WarningCode, WarningKind
 from cfs.core.root import commands, findings
 from cfs.fs.root.cluster.health import audiences
 from tests.unit.fs.root.promises.stage import disk, staged
@@ -14,11 +15,12 @@ BARE = "some data cannot survive another failure"
 
 
 def fail(stage, *numbers):
-    warnings = []
+    warnings, codes = [], []
     for number in numbers:
         stage.change_disk("s1", number - 1, usable=False)
         warnings += [f"disk /s1/{number}: EIO: check its health", FAILED.format(number)]
-    stage.nodes["s1"].store = {"warnings": tuple(warnings)}
+        codes += [WarningCode(f"/s1/{number}")] * 2
+    stage.nodes["s1"].store = {"warnings": tuple(warnings), "warning_codes": tuple(codes)}
 
 
 async def find(stage, *faults):
@@ -108,12 +110,36 @@ async def test_a_replacement_that_is_too_small_is_not_to_be_replaced_again(stage
     stage.nodes["s1"].disks[0] = disk("/s1/new", 40, used=1.0, lost_ms=stage.now_ms)
     full = "disk /s1/new is full: delete something or add a disk"
     stage.nodes["s1"].store = {"lost_ms": stage.now_ms, "warnings": (full,)}
+    stage.nodes["s1"].store["warning_codes"] = (WarningCode("/s1/new", WarningKind.FULL),)
     status = await status_of(stage)
     assert {"disk_missing", "fragments_lost", "disk_complaint"} <= set(status.problem_kinds)
     (replaced,) = (line for line in status.causes if "meanwhile" in line)
     assert "lacks some of their data: add a disk, or delete data" in replaced
     assert sum("/s1/new" in line for line in status.causes) == 1
     assert "replace" not in str(status.causes)
+
+
+@pytest.mark.parametrize(
+    ("kind", "is_loss", "health"),
+    [("rebuilt", False, "ok"), ("rebuilt", True, "degraded"), ("unknown", False, "degraded")],
+)
+def test_a_rebuilt_index_lowers_the_health_only_after_a_loss(tmp_path, kind, is_loss, health):
+    async def scenario(stage):
+        stage.is_slow = True
+        store = {"warnings": ("any words",), "warning_codes": (WarningCode("/s1/1", kind),)}
+        stage.nodes["s1"].store = store | {"lost_ms": stage.now_ms * is_loss}
+        status = await status_of(stage)
+        assert (status.health, "storage node s1: any words" in status.causes) == (health, True)
+
+    staged(machines=ONE_MACHINE)(scenario)(tmp_path)
+
+
+@staged(machines=ONE_MACHINE)
+async def test_the_warnings_of_an_earlier_release_about_a_disk_have_one_line(stage):
+    fail(stage, 1)
+    del stage.nodes["s1"].store["warning_codes"]
+    (line,) = (await status_of(stage)).causes
+    assert FAILED.format(1) in line
 
 
 @staged(machines=ONE_MACHINE)
