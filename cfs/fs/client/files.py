@@ -414,13 +414,19 @@ class Files:
         return self._names.try_unlink(parent, name, caller=caller)
 
     async def rmdir(
-        self, parent: int, name: bytes, *, caller: Caller | None = None, request_id: bytes = b""
+        self,
+        parent: int,
+        name: bytes,
+        *,
+        ino: int = 0,
+        caller: Caller | None = None,
+        request_id: bytes = b"",
     ) -> None:
-        """Remove an empty directory.
+        """Remove an empty directory; raise ESTALE unless it is the inode `ino`, if that is given.
 
         See `annexes` for one that holds only hidden S3 state.
         """
-        await self._names.rmdir(parent, name, caller=caller, request_id=request_id)
+        await self._names.rmdir(parent, name, ino=ino, caller=caller, request_id=request_id)
 
     def try_rmdir(self, parent: int, name: bytes, *, caller: Caller | None = None) -> bool | None:
         """Remove an empty directory if that needs no waiting; return True on success."""

@@ -717,7 +717,13 @@ class Names:
         return self.client.local.try_unlink(op)
 
     async def rmdir(
-        self, parent: int, name: bytes, *, caller: Caller | None = None, request_id: bytes = b""
+        self,
+        parent: int,
+        name: bytes,
+        *,
+        ino: int = 0,
+        caller: Caller | None = None,
+        request_id: bytes = b"",
     ) -> None:
         """Remove an empty directory.
 
@@ -725,11 +731,11 @@ class Names:
         """
         self.annexes.check_name(name)
         try:
-            await self._rmdir(parent, name, caller, request_id)
+            await self._rmdir(parent, name, caller, request_id, ino)
         except FsError as error:
             if not await self._emptied(error, parent, name, caller):
                 raise
-            await self._rmdir(parent, name, caller, request_id)
+            await self._rmdir(parent, name, caller, request_id, ino)
 
     async def _emptied(
         self, error: FsError, parent: int, name: bytes, caller: Caller | None
@@ -753,13 +759,13 @@ class Names:
         )
 
     async def _rmdir(
-        self, parent: int, name: bytes, caller: Caller | None, request_id: bytes = b""
+        self, parent: int, name: bytes, caller: Caller | None, request_id: bytes = b"", ino: int = 0
     ) -> None:
         if is_trash(parent):
             await self._snapshots.trash_at(parent).purge(name)
             return
         check_not_snapshot(parent)
-        op = meta.Rmdir(parent=parent, name=name, caller=caller, request_id=request_id)
+        op = meta.Rmdir(parent=parent, name=name, ino=ino, caller=caller, request_id=request_id)
         if await self.client.local.rmdir(op, self.client.deadline()):
             return
         await self.client.ordering.before_removal(0, self.client.deadline())

@@ -83,7 +83,8 @@ class History:
         source = f"{address_of(self._bucket, path)}?versionId={quote(key_of(version), safe='')}"
         request, bucket = await self._admit("PUT", path, {"x-amz-copy-source": source})
         file, metadata, found = await self._objects.source(request)
-        await self._store(request, bucket, found.bucket, file, metadata, is_closed=False)
+        former = (await self._objects.tree.route(found.bucket, request.key)).directories
+        await self._store(request, bucket, found.bucket, file, metadata, former=former)
 
     # --- snapshots
 
@@ -129,11 +130,9 @@ class History:
         ino = live_ino(file.attr.ino, self._files.client.router.site())
         value = await self._files.find_xattr(file.attr.ino, XATTR)
         metadata = decode_metadata(msgspec.structs.replace(file.attr, ino=ino), value)
-        former = (await self._objects.tree.route(past, route.rest(depth))).directories
-        is_closed = _was_closed(former, route.directories[depth:])
-        await self._store(
-            *await self._admit("PUT", path), past, file, metadata, is_closed=is_closed
-        )
+        inner = (await self._objects.tree.route(past, route.rest(depth))).directories
+        former = [*route.directories[:depth], *inner]
+        await self._store(*await self._admit("PUT", path), past, file, metadata, former=former)
 
     async def _snapshots_of(self, directory: Attr) -> int:
         return (await self._files.lookup(directory.ino, SNAPSHOTS)).ino
@@ -155,18 +154,23 @@ class History:
         file: ObjectFile,
         metadata: ObjectMetadata,
         *,
-        is_closed: bool,
+        former: Sequence[Attr],
     ) -> None:
-        """Store a copy of a file. Unless it replaces one, it gets its former permissions."""
+        """Store a copy of a file that lay below the directories `former`.
+
+        Unless it replaces a file, it gets its former permissions.
+        """
         destination = await self._objects.destination(request, bucket, metadata)
-        as_upload, former = destination.prepare, file.attr
+        as_upload, old = destination.prepare, file.attr
 
         async def prepare(attr: Attr, replaced: Attr | None) -> None:
             if as_upload is not None:
                 await as_upload(attr, replaced)
-            if replaced is None and stat.S_ISREG(former.mode):
+            if replaced is None and stat.S_ISREG(old.mode):
                 caller = principal_of(request.user).caller
-                await _copy_permissions(self._files, former, attr.ino, caller, is_closed=is_closed)
+                route = await self._objects.tree.route(bucket, request.key)
+                is_closed = _was_closed(former, route.directories)
+                await _copy_permissions(self._files, old, attr.ino, caller, is_closed=is_closed)
 
         destination = destination._replace(prepare=prepare)
         await self._objects.copy_file(source, request, file, metadata, destination)

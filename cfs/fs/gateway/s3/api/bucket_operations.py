@@ -12,14 +12,14 @@ from urllib.parse import quote
 from cfs.core.errors import Corrupt
 from cfs.fs.gateway.s3.api.described_listings import description
 from cfs.fs.gateway.s3.api.new_buckets import DEFAULT_REGION, NewBucket
-from cfs.fs.gateway.s3.auth import canned, guests, policy, publication, session_policy
+from cfs.fs.gateway.s3.auth import canned, policy, publication, session_policy
 from cfs.fs.gateway.s3.auth.admitted import Admitted
 from cfs.fs.gateway.s3.auth.authorization import AccessRequest, Authorization
 from cfs.fs.gateway.s3.auth.condition_keys import value_of
 from cfs.fs.gateway.s3.auth.namespace import SEPARATOR, Namespace
 from cfs.fs.gateway.s3.auth.users import names_of
 from cfs.fs.gateway.s3.objects import locks
-from cfs.fs.gateway.s3.objects.buckets import Buckets, principal_of
+from cfs.fs.gateway.s3.objects.buckets import Buckets
 from cfs.fs.gateway.s3.objects.listing import KEYS_MAX, ListedObject, Lister, ListQuery, Page
 from cfs.fs.gateway.s3.objects.settings import XATTR_BYTES_MAX, BucketConfiguration
 from cfs.fs.gateway.s3.protocol.conditions import xml_date
@@ -85,7 +85,7 @@ class BucketOperations:
         _check_session(request, request.bucket, {request.action, *new.actions})
         name = request.bucket
         try:
-            created = await self._buckets.create(name, request.user, request.access, new.mode)
+            bucket, made = await self._buckets.create(name, request.user, request.access, new.mode)
         except S3Error as error:
             # Applications create their bucket at each start, and expect this answer if it exists.
             if error.name == "BucketAlreadyExists" and await self._is_granted(
@@ -94,10 +94,7 @@ class BucketOperations:
                 message = f"bucket {name} exists, and its policy lets you use it"
                 raise S3Error("BucketAlreadyOwnedByYou", message, BucketName=name) from None
             raise
-        bucket = await self._buckets.open(
-            request.bucket, request.access, principal_of(request.user)
-        )
-        await (new.apply if created else new.compare)(self._files, bucket)
+        await (new.apply if made else new.compare)(self._files, bucket)
         return Response(headers={"location": f"/{request.bucket}"})
 
     async def head(self, request: S3Request) -> Response:
@@ -210,7 +207,7 @@ class BucketOperations:
         prefix, delimiter = request.key_in("prefix"), request.key_in("delimiter")
         limit = request.number("max-keys", KEYS_MAX, KEYS_MAX)
         query = ListQuery(prefix, delimiter, after, limit, continued)
-        page = await guests.page(self._authorization.tree, self._lister, bucket, query)
+        page = await self._lister.page(bucket, query)
         common: list[tuple[str, Content]] = [
             ("Name", request.bucket),
             ("Prefix", encode(prefix)),

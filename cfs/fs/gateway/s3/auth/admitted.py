@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 from dataclasses import dataclass
 
-from cfs.core.api.meta import Attr, Caller
+from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError
 from cfs.fs.gateway.s3.objects.settings import BucketConfiguration
 from cfs.fs.gateway.s3.objects.tree import Bucket
@@ -31,8 +31,6 @@ class Admitted(Bucket):
     """Whether S3 ACLs have no effect, since neither the cluster nor the bucket enabled them."""
     by_policy: bool = False
     """Whether the request runs with the credentials of the bucket policy's author."""
-    guest: Caller | None = None
-    """The requester whose read permissions filter an S3 listing that runs as another user."""
     only: int = 0
     """The only inode that an S3 request is authorized for; 0 allows any.
 

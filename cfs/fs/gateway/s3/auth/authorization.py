@@ -33,9 +33,16 @@ from cfs.fs.gateway.s3.auth.policy import Verdict
 from cfs.fs.gateway.s3.auth.publication import is_published
 from cfs.fs.gateway.s3.auth.sessions import TemporaryKey
 from cfs.fs.gateway.s3.auth.users import key_of_user, names_of, uid_of
-from cfs.fs.gateway.s3.objects.buckets import Buckets, principal_of
+from cfs.fs.gateway.s3.objects.buckets import Buckets, principal_of, replaced
 from cfs.fs.gateway.s3.objects.settings import read_settings
-from cfs.fs.gateway.s3.objects.tree import GATEWAY, ObjectFile, Principal, Tree, retry_on_enoent
+from cfs.fs.gateway.s3.objects.tree import (
+    GATEWAY,
+    ObjectFile,
+    Principal,
+    Trail,
+    Tree,
+    retry_on_enoent,
+)
 from cfs.fs.gateway.s3.objects.versions import Versions
 from cfs.fs.gateway.s3.protocol.errors import S3Error, translated
 
@@ -138,6 +145,7 @@ class Authorization:
             name,
             directory.ino,
             principal_of(intent.user),
+            trail=Trail(),
             attr=attr,
             settings=settings,
             private=private,
@@ -151,7 +159,9 @@ class Authorization:
         if any(definition.path and definition.name == name for definition in access.buckets):
             # Only a named user passes the directories above the bucket on another's behalf.
             named = _verdict(bucket, access, intent) is Verdict.NAMED
-            await self._buckets.open(name, access, (admitted if named else bucket).principal)
+            principal = (admitted if named else bucket).principal
+            if (await self._buckets.open(name, access, principal)).ino != bucket.ino:
+                raise replaced(name)
         else:
             may_enter(await self.files.getattr(access.root), bucket.principal.caller)
         return admitted
@@ -280,18 +290,19 @@ class _Decision:
 
         None if not allowed.
         """
-        intent, guest = self._intent, self._caller
-        bucket = replace(self._bucket, principal=sponsor)
+        intent = self._intent
+        bucket = replace(self._bucket, principal=sponsor, guest=self._caller)
         want = READ | SEARCH if intent.action in actions.LISTINGS else SEARCH
         if not await self._is_open(bucket.attr, want):
             return None
         if intent.action in {"ListBucket", "GetBucketLocation"}:
-            return replace(bucket, guest=guest)
+            return bucket
         if intent.action in actions.WRITES:
-            return bucket if await guests.may_write(self._tree, bucket, intent.key, guest) else None
+            is_open = await guests.may_pass(self._tree, bucket, intent.key, writes=True)
+            return bucket if is_open else None
         if intent.action not in actions.READS | actions.TAGGINGS:
             return None
-        if not await guests.may_reach(self._tree, bucket, intent.key, guest):
+        if not await guests.may_pass(self._tree, bucket, intent.key):
             return None
         file = await self._lookup(bucket)
         if file is None:
@@ -320,19 +331,18 @@ class _Decision:
             return None
         if intent.action in actions.LISTINGS:
             return self._bucket
-        bucket = replace(self._bucket, principal=await self._owner())
+        bucket = replace(self._bucket, principal=await self._owner(), guest=self._caller)
         if intent.action in actions.WRITES and (
-            intent.version
-            or not await guests.may_write(self._tree, bucket, intent.key, self._caller)
+            intent.version or not await guests.may_pass(self._tree, bucket, intent.key, writes=True)
         ):
             return None
         return bucket
 
     async def _by_object_acl(self) -> Admitted | None:
-        bucket = replace(self._bucket, principal=await self._owner())
+        bucket = replace(self._bucket, principal=await self._owner(), guest=self._caller)
         if not await self._is_open(bucket.attr, SEARCH):
             return None
-        if not await guests.may_reach(self._tree, bucket, self._intent.key, self._caller):
+        if not await guests.may_pass(self._tree, bucket, self._intent.key):
             return None
         file = await self._lookup(bucket)
         if file is None:  # only a caller who may list the bucket learns that a key is missing

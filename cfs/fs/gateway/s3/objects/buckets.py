@@ -124,25 +124,28 @@ class Buckets:
                 buckets.append(Listed(name, attr))
         return buckets
 
-    async def create(self, name: str, key: s3.Key, access: Namespace, mode: int) -> bool:
-        """Create a bucket's directory; return False if the user already has it. Raises S3Error."""
+    async def create(
+        self, name: str, key: s3.Key, access: Namespace, mode: int
+    ) -> tuple[Bucket, bool]:
+        """Return a user's bucket, and whether its directory had to be created. Raises S3Error."""
         if not _NEW.fullmatch(name):
             raise S3Error(
                 "InvalidBucketName",
                 "a bucket name must have 3 to 63 lower-case letters, digits, dots and hyphens",
             )
         user = principal_of(key)
-        existing = await self._find(access, name)
-        if existing is not None and user.caller is not None and existing.uid != user.uid:
+        existing = await self._resolve(access, name)
+        if existing is not None and user.caller is not None and existing.attr.uid != user.uid:
             raise S3Error(
                 "BucketAlreadyExists", f"bucket {name} already exists and belongs to another user"
             )
         if key.grants and key.grants.get(name) != s3.WRITE:
             raise S3Error("AccessDenied", f"key {key.access} may not create bucket {name}")
-        if existing is not None:
-            return False  # as in us-east-1, the region that `HeadBucket` reports
+        if existing is not None:  # no error, as in us-east-1, the region that `HeadBucket` reports
+            existing.check(user.caller)
+            return Bucket(name, existing.attr.ino, user), False
         try:
-            await self._files.mkdir(
+            attr = await self._files.mkdir(
                 access.root,
                 name.encode(),
                 mode,
@@ -164,7 +167,7 @@ class Buckets:
                 ),
             ) from None
         await self._files.sync_names()
-        return True
+        return Bucket(name, attr.ino, user), True
 
     async def remove(self, bucket: Bucket, access: Namespace) -> None:
         """Remove an empty bucket. Raises BucketNotEmpty, AccessDenied."""
@@ -178,13 +181,20 @@ class Buckets:
             )
         try:
             await self._files.rmdir(
-                access.root, bucket.name.encode(), caller=bucket.principal.caller
+                access.root, bucket.name.encode(), ino=bucket.ino, caller=bucket.principal.caller
             )
         except FsError as error:
+            if error.errno == errno.ESTALE:
+                raise replaced(bucket.name) from None
             if error.errno != errno.ENOTEMPTY:
                 raise
             raise S3Error("BucketNotEmpty", f"bucket {bucket.name} is not empty") from None
         await self._files.sync_names()
+
+
+def replaced(name: str) -> S3Error:
+    """Return the error for a bucket whose name has passed to another directory."""
+    return S3Error("ServiceUnavailable", f"bucket {name} was just replaced; try again")
 
 
 def _settings(access: Namespace, name: str) -> s3.Bucket:

@@ -135,7 +135,9 @@ class Expiry:
             async for page in self._pages(bucket, rule, versions=True):
                 for key in page.with_history:
                     with _skipping():
-                        removed += await self._expire_versions(bucket, key, rule, now_ms)
+                        removed += await self._expire_versions(
+                            bucket.with_trail(), key, rule, now_ms
+                        )
         if (rule.days or rule.date_ms) and rule.date_ms <= now_ms:
             removed += await self._remove(bucket, rule, now_ms)
         return removed
@@ -177,9 +179,10 @@ class Expiry:
                     continue
                 with _skipping():
                     await check(entry.key, entry)
-                    if await self._tree.lookup(bucket, entry.key) is not None:
+                    followed = bucket.with_trail()
+                    if await self._tree.lookup(followed, entry.key) is not None:
                         # check again: the object may have been replaced since it was listed
-                        await self._versions.remove(bucket, entry.key, partial(check, entry.key))
+                        await self._versions.remove(followed, entry.key, partial(check, entry.key))
                         removed += 1
         return removed
 

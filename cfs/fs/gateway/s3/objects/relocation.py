@@ -67,7 +67,7 @@ class Relocation:
         source, attr = await self._entry(area, keys.KEYS, rest)
         if attr.uid != bucket.principal.uid:
             caller = Caller(attr.uid, attr.gid) if attr.uid else None
-            bucket = replace(bucket, principal=Principal(attr.uid, attr.gid, caller))
+            bucket = replace(bucket, principal=Principal(attr.uid, attr.gid, caller), guest=None)
         route = await self._tree.route(bucket, key, make=True)
         held = (await self._files.getattr(area.dentry.parent)).protection
         if held is not None and held.anchored:  # the key may have locked versions

@@ -2,6 +2,9 @@
 
 Every step is checked against a `Principal`, as for that user's programs on a mount. Symbolic links
 are never followed, so no key leads out of its bucket.
+
+A request resolves its key several times, and takes some steps as root. Its `Trail` makes each name
+lead to the directory that was checked first, even if that has been renamed or swapped since.
 """
 
 from __future__ import annotations
@@ -9,8 +12,8 @@ from __future__ import annotations
 import errno
 import stat
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple, Self, TypeVar
 
 from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Attr, Caller
@@ -45,6 +48,16 @@ class Principal:
     """The credentials for permission checks; None for root, which is not checked."""
 
 
+@dataclass(slots=True)
+class Trail:
+    """The directories that one request has passed."""
+
+    found: dict[tuple[int, bytes], tuple[bytes, int]] = field(default_factory=dict)
+    """The name and the inode of each, by its parent and its part of the key."""
+    made: set[int] = field(default_factory=set)
+    """Those that the request has created."""
+
+
 @dataclass(frozen=True, slots=True)
 class Bucket:
     """A bucket's directory and the user identity that accesses it."""
@@ -52,11 +65,36 @@ class Bucket:
     name: str
     ino: int
     principal: Principal
+    guest: Caller | None = None
+    """A requester who borrows `principal`, but must pass the directories below the bucket's too."""
+    trail: Trail | None = field(default=None, compare=False)
+    """None for work on any number of keys, in which each step must check for itself."""
 
     @property
     def is_owner_enforced(self) -> bool:
         """Whether the bucket's owner owns what other users store in it."""
         return False
+
+    def with_trail(self) -> Self:
+        """Return the bucket with a new trail, for the steps of one operation."""
+        return replace(self, trail=Trail())
+
+    def check_guest(self, route: Route, *, writes: bool) -> None:
+        """Raise EACCES unless the guest, if any, may pass a route, or write at its end.
+
+        A guest writes in the directories of the bucket's owner and in those open to the guest, but
+        in no sticky one: the borrowed credentials would reach the files of others.
+        """
+        if self.guest is None:
+            return
+        made = self.trail.made if self.trail else ()
+        found = [directory for directory in route.directories if directory.ino not in made]
+        for directory in found[1:]:
+            access.may_enter(directory, self.guest)
+        if writes and found[-1].mode & stat.S_ISVTX:
+            raise FsError(errno.EACCES, "public access and ACLs end at a sticky directory")
+        if writes and found[-1].uid != found[0].uid:
+            access.check(found[-1], self.guest, access.WRITE)
 
 
 GATEWAY = Principal(0, 0, None)
@@ -150,26 +188,42 @@ class Routes:
         With `make`, create the missing directories as far as the key is a valid path. That raises
         ENOENT if a directory is concurrently removed with its last key.
         """
-        principal = bucket.principal
+        principal, trail = bucket.principal, bucket.trail
         route = Route(keys.parts_of(key), [await self.files.getattr(bucket.ino)], [])
         for part in route.parts[:-1]:
             parent = route.guard.ino
-            name, attr = await self.step(parent, part, principal)
+            name, attr = await self._descend(bucket, parent, part)
             if attr is None and make and keys.is_part(name):
-                await self._will_add(route, principal)
+                await self._will_add(bucket, route)
                 model = route.guard if _is_for_owner(bucket, route) else None
                 attr = await self.enter(parent, name, principal, model=model)
+                if trail is not None and not attr.size:
+                    trail.made.add(attr.ino)
             if attr is None or not stat.S_ISDIR(attr.mode):
                 break
+            if trail is not None:
+                trail.found[parent, part] = name, attr.ino
             route.directories.append(attr)
             route.dentries.append(DirEntry(parent, name))
         access.may_enter(route.guard, principal.caller)
+        bucket.check_guest(route, writes=False)
         if make:
-            await self._will_add(route, principal)
+            await self._will_add(bucket, route)
         return route
 
-    async def _will_add(self, route: Route, principal: Principal) -> None:
-        route.check_addition(principal.caller)
+    async def _descend(self, bucket: Bucket, parent: int, part: bytes) -> tuple[bytes, Attr | None]:
+        """Take a `step`, but to the directory on the trail for as long as that exists."""
+        name, attr = await self.step(parent, part, bucket.principal)
+        known = bucket.trail.found.get((parent, part)) if bucket.trail else None
+        if known is not None and (attr is None or attr.ino != known[1]):
+            with suppress_errno(errno.ENOENT):
+                if (moved := await self.files.getattr(known[1])).nlink:
+                    return known[0], moved
+        return name, attr
+
+    async def _will_add(self, bucket: Bucket, route: Route) -> None:
+        route.check_addition(bucket.principal.caller)
+        bucket.check_guest(route, writes=True)
         if route.dentries and route.guard.protection is None:
             await folders.mark_kept(self.files, route.guard)
 
@@ -282,10 +336,10 @@ class Routes:
         except FsError:
             return False  # the directory was removed
 
-    async def try_rmdir(self, dentry: DirEntry, principal: Principal) -> bool:
-        """Remove a directory; return False if it is not empty, missing or not permitted."""
+    async def try_rmdir(self, dentry: DirEntry, principal: Principal, ino: int = 0) -> bool:
+        """Remove a directory; return False if it is not empty, not `ino` or not permitted."""
         try:
-            await self.files.rmdir(*dentry, caller=principal.caller)
+            await self.files.rmdir(*dentry, ino=ino, caller=principal.caller)
         except FsError:
             return False
         return True

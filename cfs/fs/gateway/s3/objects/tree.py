@@ -28,6 +28,7 @@ from cfs.fs.gateway.s3.objects.routes import Bucket as Bucket
 from cfs.fs.gateway.s3.objects.routes import DirEntry as DirEntry
 from cfs.fs.gateway.s3.objects.routes import Principal as Principal
 from cfs.fs.gateway.s3.objects.routes import Route as Route
+from cfs.fs.gateway.s3.objects.routes import Trail as Trail
 from cfs.fs.gateway.s3.objects.routes import busy as busy
 from cfs.fs.gateway.s3.objects.routes import retry_on_enoent as retry_on_enoent
 from cfs.fs.gateway.s3.protocol.errors import S3Error
@@ -172,6 +173,7 @@ class Tree(Routes):
         """
         route = await retry_on_enoent(partial(self.route, bucket, key))
         route.check_addition(bucket.principal.caller)
+        bucket.check_guest(route, writes=True)
         return route
 
     async def near(self, bucket: Bucket, key: bytes) -> Location:
@@ -223,6 +225,7 @@ class Tree(Routes):
     async def check_removable(self, bucket: Bucket, key: bytes, file: ObjectFile) -> Route:
         """Check that the requester may delete an S3 object or version. Raises AccessDenied."""
         route, caller = await self.route(bucket, key), bucket.principal.caller
+        bucket.check_guest(route, writes=True)
         if file.hidden:
             route.check_removal(file.attr, caller)
         else:
@@ -252,7 +255,7 @@ class Tree(Routes):
     async def _remove(self, file: ObjectFile) -> bool:
         try:
             if stat.S_ISDIR(file.attr.mode):
-                await self.files.rmdir(*file.dentry, caller=file.caller)
+                await self.files.rmdir(*file.dentry, ino=file.attr.ino, caller=file.caller)
             else:
                 await self.files.unlink(*file.dentry, ino=file.attr.ino, caller=file.caller)
         except FsError as error:
@@ -280,6 +283,8 @@ class Tree(Routes):
             for depth in range(len(route.dentries), 0, -1):
                 dentry = route.dentries[depth - 1]
                 attr = await self.files.lookup(*dentry)
+                if attr.ino != route.directories[depth].ino:
+                    return
                 own_key = b"/".join([*route.parts[:depth], b""])
                 if not await self._clear(bucket, own_key, dentry, attr, named=named):
                     if emptied and await self._shows_nothing(attr):
@@ -302,7 +307,7 @@ class Tree(Routes):
             bucket, await self.route(bucket, key)
         ):
             return False
-        return await self.try_rmdir(dentry, bucket.principal)
+        return await self.try_rmdir(dentry, bucket.principal, attr.ino)
 
     async def _shows_nothing(self, directory: Attr) -> bool:
         if not stat.S_ISDIR(directory.mode) or directory.size > 1:

@@ -188,6 +188,8 @@ class Versions:
                 await self._remove_null(bucket, key)
 
         async def find() -> Location:
+            if bucket.trail is not None:  # a body can take hours, and belongs at its key
+                bucket.trail.found.clear()
             location = await self._tree.prepare_location(bucket, key)
             return location._replace(keep=keep) if versioning else location
 
@@ -199,7 +201,7 @@ class Versions:
     async def _keep(self, bucket: Bucket, key: bytes, attr: Attr, versioning: str) -> None:
         """Link an S3 object as a noncurrent version before it is replaced or deleted.
 
-        While versioning is suspended, no `null` version is kept.
+        While versioning is suspended, no `null` version is kept. Raises ENOENT.
         """
         version = await self._settle_id(bucket, key, attr)
         if versioning == SUSPENDED:
@@ -209,6 +211,9 @@ class Versions:
         if not version and any(entry.ino == attr.ino for entry in await self._kept(bucket, key)):
             return  # already linked, under an earlier mtime
         directory, _ = await self._enter(bucket, key)
+        current = await self._tree.lookup(bucket, key)
+        if current is None or current.attr.ino != attr.ino:  # the directory may be another user's
+            raise FsError(errno.ENOENT, "the object was replaced during the request")
         with suppress_errno(errno.EEXIST):
             await self._files.link(attr.ino, directory, position_of(attr, version).encode())
 

@@ -6,7 +6,7 @@ sorts as its name plus `/`, the prefix of all its keys. A directory that rolls u
 prefix is not entered, only probed for a first key.
 
 The directory of the prefix must be readable. Below it, directories that the user may not list are
-left out, with their hidden keys.
+left out, with their hidden keys. A guest gets no keys from below a directory that it may not list.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ import heapq
 import itertools
 import stat
 from bisect import bisect_left
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from cfs.core.api.annex import ANNEX
-from cfs.core.api.meta import Attr
+from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError, suppress_errno
 from cfs.core.meta import access
 from cfs.fs.gateway.s3.objects import folders, keys
 from cfs.fs.gateway.s3.objects.order import Order, Window
 from cfs.fs.gateway.s3.objects.routes import Area
-from cfs.fs.gateway.s3.objects.tree import Bucket, Tree
+from cfs.fs.gateway.s3.objects.tree import Bucket, Route, Tree
 from cfs.net.tasks import run_all
 
 LAST = b"\xff"
@@ -101,6 +101,10 @@ def common_prefix(key: bytes, prefix: bytes, delimiter: bytes) -> bytes:
     return key[: at + len(delimiter)] if at >= 0 else b""
 
 
+def _lists(caller: Caller | None, directory: Attr) -> bool:
+    return caller is None or access.permits(directory, caller, LIST)
+
+
 class Walk:
     """An iterator over a bucket's sorted keys: call `begin`, then `next` repeatedly."""
 
@@ -128,10 +132,12 @@ class Walk:
         if len(prefix) > keys.KEY_BYTES_MAX:
             return
         base = prefix[: prefix.rfind(b"/") + 1]
-        route = await self._tree.route(self._bucket, base or b"\0")
-        if route.is_complete and not self._may_list(route.guard):
+        route = await self._tree.route(replace(self._bucket, guest=None), base or b"\0")
+        if route.is_complete and not _lists(self._caller, route.guard):
             where = base.decode(errors="replace") or f"bucket {self._bucket.name}"
             raise FsError(errno.EACCES, f"user {self._bucket.principal.uid} may not list {where}")
+        if not self._is_open_to_guest(route):
+            return
         has_area = False
         async for area, rest in self._tree.areas.on(self._bucket, route):
             has_area = True
@@ -268,19 +274,25 @@ class Walk:
     # --- visibility
 
     def _may_list(self, directory: Attr) -> bool:
-        return self._caller is None or access.permits(directory, self._caller, LIST)
+        return _lists(self._caller, directory) and _lists(self._bucket.guest, directory)
+
+    def _is_open_to_guest(self, route: Route) -> bool:
+        return all(_lists(self._bucket.guest, directory) for directory in route.directories[1:])
 
     async def _may_see(self, key: bytes) -> bool:
         """Return whether the requester may list an S3 key stored in a hidden gateway directory.
 
         The answer is the same as for a file at the key's path.
         """
-        if self._caller is None or not 0 < len(key) <= keys.KEY_BYTES_MAX:
-            return self._caller is None
+        is_root = self._caller is None and self._bucket.guest is None
+        if is_root or not 0 < len(key) <= keys.KEY_BYTES_MAX:
+            return is_root
         with suppress_errno(errno.EACCES):
-            directories = (await self._tree.route(self._bucket, key)).directories
-            listed = directories[self._query.prefix.count(b"/") :] or directories[-1:]
-            return all(map(self._may_list, listed))
+            route = await self._tree.route(self._bucket, key)
+            listed = route.directories[self._query.prefix.count(b"/") :] or [route.guard]
+            return all(_lists(self._caller, one) for one in listed) and self._is_open_to_guest(
+                route
+            )
         return False
 
     async def _is_object(self, empty: Attr) -> bool:
