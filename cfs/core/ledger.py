@@ -62,6 +62,8 @@ class Entry(IntEnum):
     """A file that was closed with dirty data, and a program that wrote it."""
     REMOVAL_REFUSED = 25
     """A program that has been told of the loss of such files."""
+    PATH_LOST = 26
+    """A handle below a directory whose rename was lost. It needs level 13."""
 
 
 class How(IntFlag):
@@ -193,6 +195,7 @@ class Ledger:
     def path_lost(self, fh: int, cause: Cause) -> None:
         """Make a handle's next fsync fail, because the rename of one of its parents is lost."""
         if self.are_final:
+            self._log(Entry.PATH_LOST, fh, 0, 0)
             self.due[fh] = cause
 
     def lose_copy(self, ino: int, program: int) -> None:
@@ -242,6 +245,8 @@ class Ledger:
                 self.left_dirty(subject, value)
             case Entry.REMOVAL_REFUSED:
                 self.take_copies(subject)
+            case Entry.PATH_LOST:
+                self.path_lost(subject, EARLIER)
 
     # --- may this call proceed?
 

@@ -50,6 +50,10 @@ TABLE = {
     12: "the protections for one machine and slow links in docs/upgrade-reference.md",
     13: "S3 users, groups and policies, and more in docs/upgrade-reference.md",
 }
+LOST_PATHS = 13
+"""From this level, a mount's recovery log has the handles whose parent has lost its rename."""
+EXACT_HISTORIES = 13
+"""From this level, an inode's history omits ineffective changes, and has cross-shard links."""
 KEY_GENERATIONS = 13
 """From this level, the copies of a metadata mirror carry the generation of their master key."""
 MIRROR_HOLDERS = 13

@@ -108,6 +108,11 @@ class Fate(msgspec.Struct, gc=False):
         """The locked files that covered the writes."""
         return self.sent_locks | self.unsent_locks
 
+    @property
+    def tenure(self) -> Tenure:
+        """All the locks on which the data relies, and the `Tenure.changes` of the last write."""
+        return Tenure(self.locks | self.sent_held | self.unsent_held, self.changes)
+
     def is_under(self, ino: int, holders: Collection[int | None] = ()) -> bool:
         """Return whether data was written under a lock on a file, which the `holders` have had."""
         return any(self._under(ino, holders))

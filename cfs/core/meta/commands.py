@@ -329,6 +329,8 @@ class RecordChanges(
 
     session: int
     inos: tuple[int, ...]
+    is_exact: Annotated[bool, levels.Since(levels.EXACT_HISTORIES)] = False
+    """See `History.is_exact`."""
 
 
 class ParkSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="park"):

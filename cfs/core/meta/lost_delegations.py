@@ -6,7 +6,7 @@ that has lost its lease:
 
 * A name was removed. It may have been another program's lock, so its being free proves nothing.
 * A permission was withdrawn. A mount leaves the check to its kernel, and may not know the user.
-* An attribute was set, which the queued operation would overwrite.
+* An attribute was changed, which the queued operation would overwrite.
 * A file's links were changed, whose count may be a lock too.
 
 A history is a set of hashes, and omits the session's own changes. That of a file also has the last
@@ -41,7 +41,7 @@ from cfs.core.api.meta import (
 )
 from cfs.core.errors import FsError
 from cfs.core.kv import Reader, prefix_end
-from cfs.core.meta import access, acl, keys, leases
+from cfs.core.meta import access, acl, change, keys, leases
 from cfs.core.meta.commands import RecordChanges
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.records import INODE, LOST_DELEGATIONS, History, Inode, LostDelegations
@@ -62,6 +62,7 @@ _LINKS = b"/links"
 _SETTERS = frozenset({SetAttr, SetXattr, RemoveXattr})
 _REMOVALS = frozenset({Unlink, Rmdir, Rename})
 _OBSERVED = _SETTERS | _REMOVALS | {Link}
+_COMPARED = ("mode", "uid", "gid", "acl", "default_acl", "size", "mtime_ns")
 _CHANGE = access.WRITE | access.SEARCH
 
 
@@ -76,7 +77,7 @@ def begin(draft: Draft, command: RecordChanges) -> Done:
         if inode is not None and not leases.is_suspended(draft, session, ino):
             others = [h for h in _valid(draft, ino, inode) if h.session != session]
             version = 0 if stat.S_ISDIR(inode.mode) else inode.version
-            _store(draft, ino, [*others, History(session, version, b"")])
+            _store(draft, ino, [*others, History(session, version, b"", command.is_exact)])
     return Done()
 
 
@@ -106,14 +107,24 @@ def observe(draft: Draft, session: int, op: Any, attrs: tuple[Attr, ...]) -> Non
         before = _inode(draft.kv, after.ino)
         assert before is not None
         histories = _valid(draft, after.ino, before)
-        if is_file:
-            histories = [
-                replace(history, version=after.version)
-                for history in histories
-                if history.session == session or (after.nlink and not _writes(op))
-            ]
-        changes = _attribute_changes(op, before, after) if kind in _SETTERS else (_LINKS,)
-        _store(draft, after.ino, _extended(histories, session, changes))
+        changes = [*_attribute_changes(op, before, after)] if kind in _SETTERS else [_LINKS]
+        is_idle = kind in _SETTERS and _changes_nothing(op, before, after)
+        kept = []
+        for old in histories:
+            history = replace(old, version=after.version) if is_file else old
+            if history.session == session or (history.is_exact and is_idle):
+                kept.append(history)
+            elif not is_file or (after.nlink and not _writes(op)):
+                kept += _extended([history], session, changes)
+        _store(draft, after.ino, kept)
+
+
+def relinked(draft: Draft, after: Attr) -> None:
+    """Record that a cross-shard transaction has just changed the links of an inode."""
+    valid = [h for h in _histories(draft, after.ino) if 0 < h.version == after.version - 1]
+    if after.nlink and any(history.is_exact for history in valid):
+        followed = [replace(history, version=after.version) for history in valid]
+        _store(draft, after.ino, _extended(followed, 0, (_LINKS,)))
 
 
 def removed(draft: Draft, parent: int, name: bytes, session: int = 0) -> None:
@@ -136,7 +147,10 @@ def is_unaffected(
         return False
     needs = list(names)
     if type(op) in _SETTERS:
-        needs += [_ANY_ATTRIBUTE, _LINKS] if _resizes(op) else _overwritten(op)
+        if _resizes(op):
+            needs += _ANY_ATTRIBUTE, _LINKS
+        elif not _repeats(op, inode):
+            needs += _overwritten(op)
         if op.caller is None and not _may_set(inode, op, user):
             needs += _WITHDRAWN, _OWNER
     elif not stat.S_ISDIR(inode.mode):
@@ -211,6 +225,20 @@ def _writes(op: Any) -> bool:
     return _resizes(op) or (type(op) is SetAttr and op.mtime_ns is not None)
 
 
+def _changes_nothing(op: SetAttr | SetXattr | RemoveXattr, before: Inode, after: Attr) -> bool:
+    """Return whether an operation has left all that a queued change could overwrite as it was."""
+    is_known = isinstance(op, SetAttr) or op.name in acl.NAMES
+    return is_known and all(getattr(before, name) == getattr(after, name) for name in _COMPARED)
+
+
+def _repeats(op: Any, inode: Inode) -> bool:
+    """Return whether an operation sets only the mode and owner that an inode has already."""
+    if type(op) is not SetAttr:
+        return False
+    after = change.attributes(inode, op, 0, resized=False)
+    return all(after[name] == getattr(inode, name) for name in ("mode", "uid", "gid"))
+
+
 def _overwritten(op: SetAttr | SetXattr | RemoveXattr) -> list[bytes]:
     """Return the attributes that an operation sets, other than times."""
     if isinstance(op, SetAttr):
@@ -233,7 +261,7 @@ def _attribute_changes(
 
 def _extended(histories: list[History], session: int, changes: Iterable[bytes]) -> list[History]:
     """Add a session's changes to the histories of the other sessions."""
-    hashes = [_hash(change) for change in changes]
+    hashes = [_hash(name) for name in changes]
     return [
         old
         if old.session == session
@@ -269,5 +297,5 @@ def _store(draft: Draft, ino: int, histories: list[History]) -> None:
         draft.delete(key)
 
 
-def _hash(change: bytes) -> bytes:
-    return keys.u64(keys.name_hash(change))
+def _hash(name: bytes) -> bytes:
+    return keys.u64(keys.name_hash(name))

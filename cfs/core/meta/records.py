@@ -245,6 +245,8 @@ class History(msgspec.Struct, frozen=True, array_like=True):
     """The version of a file up to which the history is complete; 0 for a directory."""
     changes: bytes
     """An 8-byte `keys.name_hash` of each change."""
+    is_exact: Annotated[bool, levels.Since(levels.EXACT_HISTORIES)] = False
+    """Whether it omits attributes that were set to their value, and follows cross-shard links."""
 
 
 class LostDelegations(msgspec.Struct, frozen=True, array_like=True):

@@ -159,7 +159,8 @@ def apply(draft: Draft, step: Step, new_ino: int) -> int | None:
             draft.set_inode(new_ino, inode)
             return new_ino
         case Adjust():
-            links.change_links(draft, step.ino, step.nlink_delta, step.parent)
+            after = links.change_links(draft, step.ino, step.nlink_delta, step.parent)
+            lost_delegations.relinked(draft, after)
             _move_to_trash(draft, step)
             return step.ino
         case Empty():

@@ -220,6 +220,8 @@ class Client:
         return Ledger(self._log_entry)
 
     def _log_entry(self, entry: Entry, subject: int, value: int, flags: int) -> None:
+        if entry is Entry.PATH_LOST and self.router.level() < levels.LOST_PATHS:
+            return
         if entry < Entry.STOPPED or self.programs.are_fenceable:  # release 1.0 knows no others
             self.recovery_log.put(entry, subject, value, flags)
 
@@ -403,13 +405,9 @@ class Client:
         self.session.data_lane_of(shard).cancel(refusal)
 
     def _is_checked(self, waiting: PendingOp) -> bool:
-        """Return whether a change relies on no lock, and the shard refuses it if outdated."""
-        return (
-            self.router.level() >= levels.SILENT_SESSIONS
-            and waiting.op.ino in (waiting.versions or ())
-            and waiting.program not in self.programs.lock_shards
-            and not self.locks.has_state(waiting.op.ino)
-        )
+        """Return whether the shard refuses a change if it is outdated."""
+        has_version = waiting.op.ino in (waiting.versions or ())
+        return has_version and self.router.level() >= levels.SILENT_SESSIONS
 
     def locks_revoked(self, shard: int, inos: Collection[int]) -> None:
         """Drop the locks on some files, and the pending operations that relied on them."""

@@ -38,7 +38,6 @@ CHANGES = (*CLAIMS, meta.SetAttr, meta.SetXattr, meta.RemoveXattr, meta.Protect,
 RECORDS_MAX = 32
 """The most lock records that a change visits. With more, it counts as made under all of them."""
 _NO_FILES: frozenset[int] = frozenset()
-_ALL_FILES = frozenset({ANY_FILE})
 
 
 class Cause(NamedTuple):
@@ -93,10 +92,14 @@ class Programs:
         records = self._records.get(program)
         if records is None:
             return Tenure(_NO_FILES, self.changes)
-        if len(records) > RECORDS_MAX:
-            return Tenure(_ALL_FILES, self.changes)
+        if len(records) > RECORDS_MAX:  # one of the files tells it from other such programs
+            return Tenure(frozenset({ANY_FILE, next(iter(records.values()))}), self.changes)
         files = frozenset(ino for record, ino in records.items() if record.protects_program)
         return Tenure(files, self.changes)
+
+    def own_locks(self) -> frozenset[int]:
+        """Return the `Tenure.files` of the current program."""
+        return self.tenure(self.current()).files if self._records else _NO_FILES
 
     def fence(self, program: int, cause: Cause = UNKNOWN_CAUSE, fh: int = NO_HANDLE) -> None:
         """Refuse a program's changes until the handle `fh` is closed, or the program has ended."""

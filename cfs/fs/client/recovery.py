@@ -5,7 +5,8 @@ handover, the old process may have left work behind, which is settled before any
 
 * The shard replays its queue journal, whose operations must be stored whatever happens next.
 * Its queued operations are sent again (`queue_log`), before their leases are returned. If the shard
-  refuses one, that one and the later ones are lost and their programs are fenced, as after a stall.
+  refuses one, or one was made under a lock that is lost, that one and the later ones are lost and
+  their programs are fenced, as after a stall.
 * One operation in each shard acknowledges all earlier sequence numbers, so that a delayed request
   of the old process is refused. It is a `Release`, before which the shard replays fsync journals.
 * Every owner's locks are reported again, because some were granted locally or were in flight. That
@@ -208,6 +209,8 @@ async def _resend(client: Client, deadline: float) -> None:
     log = client.session.queue_log
     for program in {logged.program for logged in log.pending.values()}:
         await client.session.learn_of_losses(program, deadline)
+    locks = {ino for logged in log.pending.values() for ino in logged.locks}
+    await client.locks.changes.learn_of_losses(locks, deadline)
     while (batch := _next_batch(client)) and await _send(client, batch, deadline):
         pass
     log.doubt()
@@ -215,6 +218,9 @@ async def _resend(client: Client, deadline: float) -> None:
     for key, logged in list(log.pending.items()):
         LOG.error("operation_lost", operation=type(logged.op).__name__, what=describe(logged.op))
         client.queue.lost_count += 1
+        if logged.moves_directory and isinstance(logged.op, meta.Rename):
+            error = FsError(errno.EIO, "its daemon died before it was stored")
+            client.ownership.losses.note_rename(logged.op.ino, error)
         if logged.program is not None and isinstance(logged.op, CLAIMS):
             client.programs.fence(logged.program)
         log.ended(key)

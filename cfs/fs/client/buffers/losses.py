@@ -43,6 +43,8 @@ class Losses:
         self._locked_files = 0
         self.route_to: Callable[[int], Route] | None = None
         """Callback that returns where an inode is, if a mount knows."""
+        self.may_be_below: Callable[[int, int], bool] = lambda _ino, _directory: True
+        """Callback that returns False if a mount knows that an inode is outside a directory."""
         self.recent: dict[int, Loss] = {}
         """By inode, the latest last."""
 
@@ -64,10 +66,10 @@ class Losses:
             self.on_loss(ino)
 
     def note_rename(self, directory: int, error: CfsError) -> None:
-        """Report the lost rename of a directory on the handles below it, or on all if unknown."""
+        """Report the lost rename of a directory on the handles that may be below it."""
         cause = Cause(errno.EIO, f"the rename of directory {directory} was lost: {error}")
         for fh, (ino, _) in self.ledger.handles.items():
-            if self.route_to is None or any(step[0] == directory for step in self.route_to(ino)):
+            if self.may_be_below(ino, directory):
                 self.ledger.path_lost(fh, cause)
 
     def note_locks(self, ino: int) -> None:

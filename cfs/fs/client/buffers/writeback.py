@@ -36,7 +36,7 @@ from cfs.core.errors import (
     NoSpace,
     Refused,
 )
-from cfs.core.leases.fate import Tenure, Verdict
+from cfs.core.leases.fate import Verdict
 from cfs.core.meta.extents import end_of
 from cfs.fs.client.buffers.buffer import Buffer
 from cfs.fs.client.buffers.dirty import RUN_COST, Dirty
@@ -357,6 +357,8 @@ class Writeback:
         longest = self._limits.inline_awaited if awaited else self._limits.inline
         if lane is None or file.size > longest or not file.inode.writable:
             return False
+        if (locks := file.fate.tenure.files) and not locks <= self._session.own_locks():
+            return False  # the operation would be lost with a lock that is not its own
         try:
             file.flush_lock.acquire_nowait()
         except trio.WouldBlock:
@@ -388,8 +390,9 @@ class Writeback:
             if on_reply is not None:
                 on_reply(waiting)
 
-        waiting = lane.enqueue(commit, chained=chained, lazy=lazy, on_reply=replied)
-        waiting.writers, waiting.tenure = file.writers, Tenure(changes=file.fate.changes)
+        tenure = file.fate.tenure
+        waiting = lane.enqueue(commit, chained=chained, lazy=lazy, on_reply=replied, tenure=tenure)
+        waiting.writers = file.writers
         attr = file.inode.attr
         if chained and attr is not None and self._router.level() >= levels.SILENT_SESSIONS:
             waiting.reclaim = Reclaim(attr.version, partial(self._has_kept_locks, file))

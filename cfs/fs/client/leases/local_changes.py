@@ -117,6 +117,7 @@ class LocalChanges:
         if (rename := moved.pending) is None or not stat.S_ISDIR(cached_attr(moved).mode):
             return
         self._directory_rename, on_reply = rename, rename.on_reply
+        self._session.queue_log.moves_directory(rename.log_key)
 
         def replied(waiting: PendingOp) -> None:
             if (failure := waiting.failure) is not None:
@@ -290,6 +291,7 @@ class LocalChanges:
         entry = self._require(inode, op.name)
         if entry.kind != stat.S_IFDIR:
             raise FsError(errno.ENOTDIR)
+        namespace.check_same(entry.ino, op.ino, op.name)
         target = self._removable(entry.ino, lane)
         if target is None:
             return None
@@ -468,9 +470,12 @@ class LocalChanges:
         elif file is None or not self._may_resize(file, attr, op.size):
             return None
         now = self._clock.time_ns()
-        self._put(lane, replace(op, time_ns=now), (op.ino,))
+        waiting = self._put(lane, replace(op, time_ns=now), (op.ino,))
         size = attr.size if op.size is None else op.size
         fields = change.attributes(attr, op, now, resized=size != attr.size)
+        keeps_data = op.size is None or (size == attr.size and not (file and file.unclean))
+        keeps_access = all(fields[name] == getattr(attr, name) for name in ("mode", "uid", "gid"))
+        waiting.sets_only_times = keeps_data and keeps_access
         if file is not None and size < attr.size:
             fields["allocated"] = extents.allocated(file.whole(size) or ())
         inode.attr = replace(attr, size=size, **fields)
@@ -633,8 +638,8 @@ class LocalChanges:
         if not self._queue_commit(ino):
             await self._writeback.flush(self._ownership.file(ino), deadline)
 
-    def _put(self, lane: Lane, op: object, inos: tuple[int, ...]) -> None:
-        self._queue.put(lane, op, tuple(dict.fromkeys(inos)))
+    def _put(self, lane: Lane, op: object, inos: tuple[int, ...]) -> PendingOp:
+        return self._queue.put(lane, op, tuple(dict.fromkeys(inos)))
 
     def _find(self, inode: Inode, name: bytes) -> CachedEntry | None:
         entry = inode.entries.get(name)

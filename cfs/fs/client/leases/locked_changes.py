@@ -37,6 +37,7 @@ class LockedChanges:
                 waiting.is_unlocked = True
             return _refusal(waiting)
 
+        self._session.queue_log.locks_lost(ino)
         for shard in self._session.numbering():
             self._session.data_lane_of(shard).cancel(refusal)
 
@@ -49,7 +50,7 @@ class LockedChanges:
             is_hit = any(inos is None or ino in inos for ino in waiting.inos)
             if is_hit and not waiting.is_exposed:
                 waiting.is_exposed = True
-                if others := self._shards_of(waiting) - {shard}:
+                if others := self._shards_of(waiting.tenure.files) - {shard}:
                     waiting.before_send, waits = partial(self._reach, others), True
             return _refusal(waiting)
 
@@ -58,15 +59,18 @@ class LockedChanges:
         if waits:
             lane.send_again()
 
-    def _shards_of(self, waiting: PendingOp) -> set[int]:
-        if ANY_FILE in waiting.tenure.files:
-            return set(self._session.numbering())
-        return {shard_of(Ino(ino)) for ino in waiting.tenure.files}
+    async def learn_of_losses(self, files: Collection[int], deadline: float) -> None:
+        """Wait until the client would know if it had lost a lock on one of a tenure's files."""
+        await self._reach(self._shards_of(files), deadline)
 
-    async def _reach(self, shards: set[int]) -> None:
-        """Wait until the client would know if it had lost a lock in one of some shards."""
+    def _shards_of(self, files: Collection[int]) -> set[int]:
+        if ANY_FILE in files:
+            return set(self._session.numbering())
+        return {shard_of(Ino(ino)) for ino in files}
+
+    async def _reach(self, shards: set[int], deadline: float = math.inf) -> None:
         for shard in sorted(shards):
-            await self._session.ensure(shard, math.inf)
+            await self._session.ensure(shard, deadline)
 
 
 def _refusal(waiting: PendingOp) -> FsError | None:

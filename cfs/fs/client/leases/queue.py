@@ -12,10 +12,12 @@ A crash leaves a prefix of this order:
   operation on the same inodes is queued.
 
 An operation that was made under a lock can be lost with that lock (`locked_changes`), and takes all
-later ones with it. A program that has released the lock therefore queues nothing behind it.
+later ones with it. Only a program that holds that lock may therefore queue a change behind it.
 
 So the queue serves one shard at a time. Callers that it cannot take wait in order of arrival, and
-while one waits, the present shard keeps the queue only for the rest of its turn.
+while one waits, the present shard keeps the queue only for the rest of its turn. A program that has
+waited for the changes under other locks gets a turn of the same length, in which other programs
+with locks wait. A busy program thus hardly delays one that makes few changes.
 
 A queued operation was validated against state that no other client may change, so it should fail
 only if a lease was lost. If it does fail, `lane` decides which others fail with it. The caches
@@ -104,6 +106,8 @@ class Queue:
         self._newest: PendingOp | None = None
         self._lane: Lane | None = None
         self._turn_ends = 0.0
+        self._turn_of: Program = None
+        """The program that has waited for this turn because of locks, if any."""
         self._line = trio.StrictFIFOLock()
         self.length = 0
         """Number of queued metadata operations."""
@@ -116,7 +120,7 @@ class Queue:
 
     def admits(self, lane: Lane, inos: Iterable[int]) -> bool:
         """Return whether an asynchronous metadata change to these inodes may be queued now."""
-        if self._is_full() or not self._pacer.admits_operation() or self._left_under_lock():
+        if self._is_full() or not self._pacer.admits_operation() or self._locks_intervene(lane):
             return False
         if lane is not self._lane:
             if self.length or self._line.locked():
@@ -128,35 +132,54 @@ class Queue:
     async def wait_for_space(self, lane: Lane, deadline: float) -> None:
         """Wait until the metadata write-back queue can take an operation for a given shard.
 
-        It must have space and hold no operations for another shard. Raises DeadlineExceeded.
+        It must have space, and hold no operations for another shard or under locks that the caller
+        lacks. Raises DeadlineExceeded.
         """
         if self._pacer.is_limited:
             await self._pacer.wait_operation()
             deadline = self._pacer.extend(deadline, self._limits.timeout_s)
-        await self.wait_for(self._left_under_lock(), deadline)
+        began, is_for_locks = trio.current_time(), False
         with trio.move_on_at(deadline):
             async with self._line:
-                while self.length and (self._is_full() or lane is not self._lane):
-                    await self.wait_for(self._newest, deadline)
+                while True:
+                    if self.length and (self._is_full() or lane is not self._lane):
+                        await self.wait_for(self._newest, deadline)
+                    elif self._locks_intervene(lane):
+                        is_for_locks = True
+                        await self._wait_for_locks(lane)
+                    else:
+                        break
                 self._begin_turn(lane)
+                if is_for_locks:
+                    now, self._turn_of = trio.current_time(), self.programs.current()
+                    self._turn_ends = now + min(TURN_S, now - began)
             return
         raise DeadlineExceeded("timed out waiting for earlier queued operations")
 
-    def _left_under_lock(self) -> PendingOp | None:
-        """Return the caller's last queued operation, if it has released one of its locks since."""
-        program = self.programs.current()
-        last = self.newest_of.get(program)
-        if last is None or not last.tenure.files:
-            return None
-        return None if last.tenure.files <= self.programs.tenure(program).files else last
+    def _locks_intervene(self, lane: Lane) -> bool:
+        """Return whether the caller lacks a queued change's lock, or would end another's turn."""
+        locks = self.programs.own_locks()
+        if not lane.lock_sets.are_within(locks):
+            return True
+        if not (locks and self.length) or self._turn_of in {None, self.programs.current()}:
+            return False
+        return trio.current_time() < self._turn_ends
+
+    async def _wait_for_locks(self, lane: Lane) -> None:
+        if lane.lock_sets.are_within(self.programs.own_locks()):
+            with trio.move_on_at(self._turn_ends):
+                await self.wait_for(self._newest, math.inf)
+        else:
+            lane.hurry()
+            await lane.lock_sets.ended.wait()
 
     def _is_full(self) -> bool:
         return self.length >= self._limits.queue_ops or not self.backlog.admits(self._bytes)
 
     def _begin_turn(self, lane: Lane) -> None:
-        self._lane, self._turn_ends = lane, trio.current_time() + TURN_S
+        self._lane, self._turn_ends, self._turn_of = lane, trio.current_time() + TURN_S, None
 
-    def put(self, lane: Lane, op: Any, inos: tuple[int, ...]) -> None:
+    def put(self, lane: Lane, op: Any, inos: tuple[int, ...]) -> PendingOp:
         """Queue a metadata operation to send later; the caller updates the cached inodes now."""
         versions = {i.ino: i.attr.version for i in map(self._inodes.get, inos) if i and i.attr}
         waiting = lane.enqueue(
@@ -175,6 +198,7 @@ class Queue:
             if inode.pending is None or inode.pending.is_durable:
                 self.recovery_log.queued(ino)
             inode.pending = waiting
+        return waiting
 
     def journaled(self, operations: Iterable[PendingOp]) -> None:
         """Note that a journal has made queued operations durable."""

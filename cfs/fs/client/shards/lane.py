@@ -19,8 +19,12 @@ when a caller waits (`hurry`), or after a short delay.
 
 An operation may outlive the leases under which it was acknowledged. It carries the versions of its
 inodes, so the shard refuses it if it conflicts with another client's change. All later operations
-from before the loss then fail too, so that a prefix remains, as after a crash. A commit needs the
-lease itself, so it is sent again behind an `Acquire` that carries the file's version (`Reclaim`).
+from before the loss then fail too, so that a prefix remains, as after a crash; a commit only with
+a change on which its data may build. A commit needs the lease itself, so it is sent again behind an
+`Acquire` that carries the file's version (`Reclaim`).
+
+A chained operation that is cancelled in flight may have been stored. The lane then sends an empty
+operation under its number, which returns the stored reply or keeps a late copy from taking effect.
 
 When a whole request is refused, its operations are retried one at a time with the same sequence
 numbers, so the error reaches only the operation that caused it.
@@ -52,15 +56,16 @@ from cfs.core.errors import (
     Unavailable,
     from_wire,
 )
-from cfs.core.leases.fate import NO_TENURE, includes
+from cfs.core.leases.fate import NO_TENURE, Tenure, includes
 from cfs.core.meta.operations import OPERATIONS
 from cfs.core.meta.sessions import SKIPPED
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.programs import CHANGES, USER, Program, Programs
 from cfs.fs.client.shards.backlog import Backlog
 from cfs.fs.client.shards.dependencies import depends_on, describe, may_remove_original
+from cfs.fs.client.shards.lock_sets import LockSets
 from cfs.fs.client.shards.queue_log import LoggedOp, QueueLog
-from cfs.fs.client.shards.shapes import checked
+from cfs.fs.client.shards.shapes import checked, fits
 from cfs.net.tasks import try_start
 
 TRANSIENT_CODES = frozenset(
@@ -152,6 +157,7 @@ class PendingOp:
         "inos",
         "is_durable",
         "is_exposed",
+        "is_in_doubt",
         "is_unlocked",
         "log_key",
         "on_reply",
@@ -159,6 +165,7 @@ class PendingOp:
         "program",
         "reclaim",
         "result",
+        "sets_only_times",
         "size",
         "tentative",
         "tenure",
@@ -182,7 +189,7 @@ class PendingOp:
         self.tenure = NO_TENURE
         """That program's locks when it made the change, and the number of the change.
 
-        A commit has the number of the last change before its data was written.
+        A commit has the locks of its data, and the number of the last change before that.
         """
         self.writers: tuple[Program, ...] = ()
         """For a commit, the programs that wrote its data."""
@@ -207,6 +214,10 @@ class PendingOp:
         """Whether the lease on one of its own inodes was among them; see `locked_changes`."""
         self.is_unlocked = False
         """Whether the client has lost a lock of the `tenure`."""
+        self.is_in_doubt = False
+        """Whether it was cancelled in flight. Its dependents fail only if the shard lacks it."""
+        self.sets_only_times = False
+        """Whether it changes only timestamps, which are no part of the prefix that must remain."""
         self.before_send: Callable[[], Awaitable[None]] | None = None
         """Waits until it is known whether the operation must be cancelled."""
         self.is_durable = False
@@ -242,10 +253,17 @@ class PendingOp:
         """Return whether the change was made under a lock on a file, which `holders` have had."""
         return includes(self.tenure.files, ino, is_holder=self.program in holders)
 
-    def was_written_before(self, other: PendingOp) -> bool:
-        """Return whether this is the commit of data that is older than another queued change."""
-        is_comparable = isinstance(self.op, meta.Commit) and isinstance(other.op, CHANGES)
-        return is_comparable and self.tenure.changes < other.tenure.changes
+    def follows(self, lost: PendingOp) -> bool:
+        """Return whether this operation must fail with an earlier one for a prefix to remain.
+
+        Data follows only the changes that its own writers had made, as in `Fate`.
+        """
+        if not (lost.unleased and self.unleased) or lost.sets_only_times:
+            return False
+        if not isinstance(self.op, meta.Commit):
+            return True
+        is_own = isinstance(lost.op, CHANGES) and lost.program in self.writers
+        return is_own and self.tenure.changes >= lost.tenure.changes
 
     def needs(self, failed: PendingOp) -> bool:
         """Return whether this operation must not run after an earlier one that has failed."""
@@ -292,6 +310,7 @@ class Lane:
         """Operations that have been sent and await a reply, in order."""
         self._sending: dict[trio.CancelScope, list[PendingOp]] = {}
         self.early: EarlyBatch | None = None
+        self.lock_sets = LockSets()
         self._watching = False
         self._urgent = False
         self._ready = trio.Event()
@@ -306,13 +325,15 @@ class Lane:
         on_reply: Callable[[PendingOp], None] | None = None,
         inos: tuple[int, ...] = (),
         versions: dict[int, int] | None = None,
+        tenure: Tenure = NO_TENURE,
     ) -> PendingOp:
         """Add a metadata operation to the send queue of its shard.
 
-        Get its result from `result` or through the `on_reply` callback.
+        Get its result from `result` or through the `on_reply` callback. `tenure` is for commits.
         """
         waiting = PendingOp(op, chained=chained, on_reply=on_reply)
         waiting.tentative, waiting.inos, waiting.versions = tentative, inos, versions
+        waiting.tenure = tenure
         if isinstance(op, CHANGES):
             waiting.user = USER.get()
             program = waiting.program = self._programs.current()
@@ -324,7 +345,10 @@ class Lane:
             logged = LoggedOp(
                 self._shard, op, chained, waiting.program, inos or (op.ino,), versions
             )
+            logged.locks = waiting.tenure.files
             waiting.log_key = self._log.add(logged)
+        if chained:
+            self.lock_sets.add(waiting.tenure.files)
         self._queue.append(waiting)
         if not lazy:
             self._urgent = True
@@ -417,7 +441,8 @@ class Lane:
                 continue
             if waiting.error is None and (error := refusal(waiting)) is not None:
                 waiting.error = error
-                self._fail_dependents(waiting, pending[index + 1 :])
+                waiting.is_in_doubt = waiting.chained and waiting in self._in_flight
+                self._fail_dependents(waiting, () if waiting.is_in_doubt else pending[index + 1 :])
 
     def _interrupt(self) -> None:
         for scope, part in self._sending.items():
@@ -449,7 +474,7 @@ class Lane:
             if waiting.abandoned and waiting in self._queue:
                 self._queue.remove(waiting)
                 waiting.withdrawn = True
-                self._log.ended(waiting.log_key)
+                self._ended(waiting)
         if waiting.error is not None:
             raise waiting.error
         if waiting.result is None:
@@ -499,7 +524,7 @@ class Lane:
             if self._queue[0].error is not None:
                 if batch:
                     break
-                self._settle(self._queue.popleft())  # only now: operations are settled in order
+                self._settle_failed(self._queue.popleft(), self._queue)  # only now, in order
                 continue
             size += self._queue[0].size
             if batch and size > bytes_max:
@@ -568,6 +593,7 @@ class Lane:
                 reply = await self._send_part(part, first + done, acked)
             except CfsError as error:
                 if len(part) == 1 and await _gives_up(part[0], error):
+                    await self._look_up_result(part[0], first + done, acked)
                     self._fail(part[0], error, batch[done + 1 :])
                     done += 1
                 step = 1
@@ -609,9 +635,34 @@ class Lane:
             behind = (w for w in chain(self._in_flight, self._queue) if not w.done.is_set())
             self._committed(result.attrs[0], behind)
         waiting.settle()
-        self._log.ended(waiting.log_key)
+        self._ended(waiting)
         if waiting.abandoned and waiting.failure is None:
             self._abandoned(waiting.op)
+
+    def _settle_failed(self, waiting: PendingOp, behind: Iterable[PendingOp]) -> None:
+        if waiting.is_in_doubt:
+            self._fail_dependents(waiting, behind)
+        self._settle(waiting)
+
+    def _ended(self, waiting: PendingOp) -> None:
+        self._log.ended(waiting.log_key)
+        if waiting.chained:
+            self.lock_sets.remove(waiting.tenure.files)
+
+    async def _look_up_result(self, waiting: PendingOp, seq: int, acked: int) -> None:
+        """Give an operation that was cancelled in flight its result, if the shard has stored it."""
+        empty = PendingOp(meta.Release(inos=()), chained=True)
+        while waiting.is_in_doubt:
+            try:
+                reply = await self._send(self._request([empty], seq, acked))
+            except CfsError:
+                return
+            for result in reply.results[:1]:
+                if result.error is None and result.attrs and fits(waiting.op, result, self._shard):
+                    waiting.at, waiting.result, waiting.error = reply.at, result, None
+                if result.error is None or result.error[0] not in TRANSIENT_CODES:
+                    return
+            await trio.sleep(PAUSE_MAX_S)
 
     async def _send_part(self, part: list[PendingOp], first: int, acked: int) -> meta.MutateReply:
         """Send operations in one request, or raise if one of them must not run."""
@@ -638,11 +689,14 @@ class Lane:
         )
 
     def _fail(self, waiting: PendingOp, error: CfsError, behind: list[PendingOp]) -> None:
-        """Fail a metadata operation with an error that leaves its outcome unknown."""
+        """Fail a metadata operation with an error, unless it has turned out to be stored."""
+        if waiting.result is not None:
+            self._settle(waiting)
+            return
         if waiting.error is None:
             waiting.error = error
             self._fail_dependents(waiting, chain(behind, self._queue))
-        self._settle(waiting)
+        self._settle_failed(waiting, chain(behind, self._queue))
         if not waiting.chained:
             self._abandoned(waiting.op)
 
@@ -660,11 +714,15 @@ class Lane:
         for waiting in behind:
             if not waiting.chained or waiting.error is not None:
                 continue
-            if failed.unleased and waiting.unleased and not waiting.was_written_before(failed):
-                waiting.error = FsError(errno.EIO, f"its leases were lost, and {cause}")
-            elif any(waiting.needs(earlier) for earlier in reversed(lost)):
-                waiting.error = FsError(errno.EIO, f"it depends on {cause}")
+            for earlier in reversed(lost):
+                if waiting.follows(earlier):
+                    waiting.error = FsError(errno.EIO, f"its leases were lost, and {cause}")
+                elif waiting.needs(earlier):
+                    waiting.error = FsError(errno.EIO, f"it depends on {cause}")
+                else:
+                    continue
                 lost.append(waiting)
+                break
 
 
 async def _check_sendable(part: list[PendingOp]) -> None:

@@ -5,7 +5,9 @@ sends the operations again (`recovery`), with the commits that are ahead of them
 its sequence number, so it takes effect once.
 
 After a failure or a cancellation, only the lane knows which operations may still run. All that are
-pending at that time become *doubtful*, and the next process counts them as lost.
+pending at that time become *doubtful*, and the next process counts them as lost. So does an
+operation that was made under a lock that is lost, because the next process cannot tell whether the
+lock's next holder has missed it.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api.meta import ClientOp
+from cfs.core.leases.fate import includes
 from cfs.fs.client.programs import Program
 from cfs.fs.client.recovery_log import Event, RecoveryLog
 
@@ -33,6 +36,9 @@ class LoggedOp(msgspec.Struct, array_like=True):
     seq: int = 0
     """The operation's sequence number, or 0 if it has none yet."""
     is_doubtful: bool = False
+    locks: frozenset[int] = frozenset()
+    """The `Tenure.files` of the operation."""
+    moves_directory: bool = False
 
 
 class QueueLog:
@@ -43,7 +49,7 @@ class QueueLog:
         self._level = level
         self.pending: dict[int, LoggedOp] = {}
         """The operations by key, in the order in which they were queued."""
-        self._last_key = 0
+        self._last_key = self._doubted_key = 0
         self._inherited: set[int] = set()
         """The inodes that the operations of a killed process change."""
         self._resent = trio.Event()
@@ -57,8 +63,25 @@ class QueueLog:
         """Record a new operation, and return its key."""
         key = self._last_key = self._last_key + 1
         self.pending[key] = logged
-        self._log.put_body(Event.OPERATION, key, msgspec.msgpack.encode(logged))
+        self._write(key)
         return key
+
+    def _write(self, key: int) -> None:
+        if self._log.is_started:
+            self._log.put_body(Event.OPERATION, key, msgspec.msgpack.encode(self.pending[key]))
+
+    def moves_directory(self, key: int) -> None:
+        """Record that an operation is the rename of a directory."""
+        if key in self.pending:
+            self.pending[key].moves_directory = True
+            self._write(key)
+
+    def locks_lost(self, ino: int) -> None:
+        """Keep a successor from sending the operations under a file's lock, or later ones."""
+        for key, logged in self.pending.items():
+            if not logged.is_doubtful and includes(logged.locks, ino, is_holder=True):
+                logged.is_doubtful = True
+                self._write(key)
 
     def numbered(self, key: int, seq: int) -> None:
         """Record an operation's sequence number, before it is sent."""
@@ -73,7 +96,8 @@ class QueueLog:
 
     def doubt(self) -> None:
         """Keep a successor from sending the operations that are pending now."""
-        if self.pending and not next(reversed(self.pending.values())).is_doubtful:
+        if self.pending and self._doubted_key < self._last_key:
+            self._doubted_key = self._last_key
             self._log.put(Event.OPERATIONS_DOUBTFUL, 0)
             for logged in self.pending.values():
                 logged.is_doubtful = True

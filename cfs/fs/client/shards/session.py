@@ -203,6 +203,10 @@ class Session:
 
     # --- programs
 
+    def own_locks(self) -> frozenset[int]:
+        """Return the files on which the calling program holds an exclusive lock."""
+        return self._queue.programs.own_locks()
+
     def may_change(self, program: Program) -> bool:
         """Return whether a program is known to have lost nothing. Raises EIO if it is fenced."""
         self._queue.programs.check(program)

@@ -85,6 +85,7 @@ class Inodes:
     def report_to(self, client: Client) -> None:
         """Let a client know which unlinked files the kernel refers to, and where lost ones are."""
         client.unlinked.referenced, client.ownership.losses.route_to = self.is_cached, self.route_to
+        client.ownership.losses.may_be_below = self.may_be_below
         self.on_forget.append(client.unlinked.forgotten)
 
     def __len__(self) -> int:
@@ -108,6 +109,14 @@ class Inodes:
             steps[ino] = self._names[ino]
             ino = steps[ino][0]
         return tuple(reversed(steps.values()))
+
+    def may_be_below(self, ino: int, directory: int) -> bool:
+        """Return whether a directory is on an inode's route, or a part of that is unknown.
+
+        A new daemon knows no names until the kernel looks them up again.
+        """
+        above = [parent for parent, _ in self.route_to(ino)]
+        return directory in above or (above[0] if above else ino) != self._root
 
     def forget(self, forgotten: Iterable[tuple[int, int]]) -> None:
         """Decrement lookup counts, and discard the state of inodes that reach zero."""

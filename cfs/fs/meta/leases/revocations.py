@@ -166,7 +166,9 @@ class Revocations:
         """Propose a revocation once the client has stopped trusting its leases."""
         entry, batch = self._table.sessions.get(session), [command]
         if inos and self._level() >= levels.LOST_DELEGATIONS:
-            batch.insert(0, commands.RecordChanges(session=session, inos=tuple(inos)))
+            exact = self._level() >= levels.EXACT_HISTORIES
+            begin = commands.RecordChanges(session=session, inos=tuple(inos), is_exact=exact)
+            batch.insert(0, begin)
         with self._deciding(session):
             if entry is not None:
                 self._table.lapse(entry, inos)

@@ -156,6 +156,18 @@ RECORDS = {
         commands.encode_batch(commands.Batch(5, (commands.RecordChanges(session=7, inos=(9,)),))),
         "92059193ae7265636f72645f6368616e676573079109",
     ),
+    "exact history": (
+        records.LOST_DELEGATIONS.encode(
+            records.LostDelegations((records.History(7, 3, b"", is_exact=True),)), 0
+        ),
+        "01000000009191940703c400c3",
+    ),
+    "record changes exactly": (
+        commands.encode_batch(
+            commands.Batch(5, (commands.RecordChanges(session=7, inos=(9,), is_exact=True),))
+        ),
+        "92059194ae7265636f72645f6368616e676573079109c3",
+    ),
     "count": (records.COUNT.encode(records.Count(3), 0), "01000000009103"),
     "session": (
         records.SESSION.encode(records.Session("n", True, 1, 2, 3), 0),

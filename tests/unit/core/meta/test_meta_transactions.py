@@ -6,9 +6,19 @@ import errno
 
 import pytest
 
-from cfs.core.api.meta import Attr, Create, Link, OpResult, Rename, Rmdir, SetAttr, Unlink
+from cfs.core.api.meta import (
+    Acquire,
+    Attr,
+    Create,
+    Link,
+    OpResult,
+    Rename,
+    Rmdir,
+    SetAttr,
+    Unlink,
+)
 from cfs.core.errors import CfsError, FsError, Locked, Refused, Unavailable, from_wire
-from cfs.core.meta import read
+from cfs.core.meta import lost_delegations, read
 from cfs.core.meta.commands import (
     Adjust,
     Attach,
@@ -18,7 +28,9 @@ from cfs.core.meta.commands import (
     MakeInode,
     PinParent,
     Reclaim,
+    RecordChanges,
     RenameLock,
+    RevokeLeases,
     Step,
     TxnDecide,
     TxnFinish,
@@ -315,3 +327,22 @@ def test_moving_a_directory_across_shards_and_back() -> None:
     assert (attr.nlink, attr.size) == (3, 1)
     check(world)
     assert read.attr(world.kvs[0], near).parent == far
+
+
+@pytest.mark.parametrize("is_exact", [False, True])
+def test_a_link_from_another_shard_conflicts_only_with_a_queued_link(*, is_exact: bool) -> None:
+    world = World(2)
+    ino = make(world, b"log")
+    world.op(Acquire(ino=ino))
+    world.one(0, RecordChanges(session=SESSION, inos=(ino,), is_exact=is_exact))
+    world.one(0, RevokeLeases(session=SESSION, inos=(ino,)))
+    for txid in TX, TY:
+        prepared = prepare(world, 0, Adjust(ino=ino, nlink_delta=1), txid=txid)
+        world.one(0, TxnFinish(txid=txid, commit=True, token=prepared.token))
+
+    def is_unaffected(op: ClientOp) -> bool:
+        return lost_delegations.is_unaffected(world.kvs[0], SESSION, ino, op, (), None)
+
+    rename = Rename(parent=1, name=b"log", new_parent=1, new_name=b"old", ino=ino)
+    assert is_unaffected(rename) == is_exact  # replicas at level 12 must agree with old releases
+    assert not is_unaffected(Link(ino=ino, parent=1, name=b"lock"))

@@ -17,6 +17,7 @@ from cfs.fs.client.leases.queue import TURN_S, Queue
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.programs import Programs
 from cfs.fs.client.shards.lane import PendingOp
+from cfs.fs.client.shards.lock_sets import LockSets
 from cfs.net.pacer import Pacer
 
 OPERATION_S = 0.001
@@ -28,6 +29,7 @@ class Lane:
 
     def __init__(self, nursery, round_trip_s=0.01):
         self._nursery, self._round_trip_s = nursery, round_trip_s
+        self.lock_sets = LockSets()
 
     def enqueue(self, op, *, chained, lazy, on_reply, **_):
         assert lazy

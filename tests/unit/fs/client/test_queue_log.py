@@ -194,6 +194,71 @@ def test_the_original_of_a_lost_copy_is_not_removed(mounted, later):
     mounted(scenario)
 
 
+@pytest.mark.parametrize("is_local", [False, True])
+@pytest.mark.parametrize("rival", ["takes the lock", "takes it before the kill", "only lists"])
+def test_the_names_of_a_finished_job_are_lost_with_its_lock(mounted, rival, is_local):
+    async def scenario(world, mount, top, b):
+        async def set_lock(files, fh=None):
+            await files.setlk(ino, 1, 0, 1, meta.LockKind.WRITE, 1, wait=True, flock=True, fh=fh)
+
+        a, ino = mount.files, (await b.write_file("/lock", b"", sync=True)).ino
+        with running(JOB):
+            fh = await a.open(ino, os.O_RDWR)
+            for _ in range(6 if is_local else 1):
+                await set_lock(a, fh)
+        await a.mkdir(top, b"warm", 0o755)
+        await a.sync()
+        world.cut.add("a")
+        with running(BYSTANDER):
+            await a.mkdir(top, b"before", 0o755)
+        await take_lock(a, top)
+        world.nursery.start_soon(a.release, fh)
+        await trio.sleep(0.1)
+        if rival != "only lists":
+            await set_lock(b)
+        if rival == "takes it before the kill":
+            world.call_delay = lambda method, _: 100 * (method == "meta.mutate")
+            world.cut.clear()
+            await trio.sleep(10)
+            world.cut.add("a")
+        state = mount.kill()
+        world.call_delay = None
+        assert len(await b.list_directory("/top")) == 2
+        world.cut.clear()
+        await mount.start(state)
+        names = {entry.name for entry in await b.list_directory("/top")}
+        assert b"before" in names
+        assert (b"lock" in names) == (rival == "only lists")
+
+    mounted(scenario)
+
+
+@pytest.mark.parametrize("learns", ["the first daemon", "its successor"])
+@pytest.mark.parametrize("taken", [b"done", b"other"])
+def test_the_lost_rename_of_a_parent_is_reported_after_a_kill(mounted, learns, taken):
+    async def scenario(world, mount, top, b):
+        a = mount.files
+        new = (await a.mkdir(top, b"new", 0o755)).ino
+        fh, _ = await a.create_file(new, b"result", 0o644, os.O_RDWR)
+        await a.sync()
+        world.cut.add("a")
+        await a.rename(top, b"new", top, b"done")
+        await b.mkdir(top, taken, 0o755)
+        if learns == "the first daemon":
+            world.cut.clear()
+            await trio.sleep(10)
+        state = mount.kill()
+        world.cut.clear()
+        await mount.start(state)
+        files = await mount.replace("kill")
+        assert await errors_of(files.fsync(fh), files.fsync(fh)) == [
+            errno.EIO if taken == b"done" else 0,
+            0,
+        ]
+
+    mounted(scenario)
+
+
 @pytest.mark.old_level
 def test_the_previous_release_can_read_the_log_until_the_level_is_raised(memory):  # noqa: F811
     async def scenario(world: World) -> None:
@@ -210,5 +275,7 @@ def test_the_previous_release_can_read_the_log_until_the_level_is_raised(memory)
 def test_golden_bytes():
     op = meta.Unlink(parent=1, name=b"f")
     logged = LoggedOp(2, op, chained=True, program=3, inos=(1, 4), versions={1: 5}, seq=6)
-    golden = b"\x98\x02" + msgspec.msgpack.encode(op) + bytes.fromhex("c3 03 920104 810105 06 c2")
-    assert msgspec.msgpack.encode(logged) == golden
+    fields = b"\x02" + msgspec.msgpack.encode(op) + bytes.fromhex("c3 03 920104 810105 06 c2")
+    assert msgspec.msgpack.decode(b"\x98" + fields, type=LoggedOp) == logged
+    logged.locks, logged.moves_directory = frozenset({7}), True
+    assert msgspec.msgpack.encode(logged) == b"\x9a" + fields + bytes.fromhex("9107 c3")

@@ -59,10 +59,8 @@ def test_an_fsync_reports_the_lost_rename_of_a_parent(
         directory = await a.opendir(step)
         unrelated, _ = await a.create_file(work, b"unrelated", 0o644, os.O_RDWR)
         await a.sync()
-        route = (work, b"new"), (new, b"step"), (step, b"result")
-        routes = {step: route[:2], result.ino: route}
         if knows_paths:
-            a.client.ownership.losses.route_to = lambda ino: routes.get(ino, ())
+            a.client.ownership.losses.may_be_below = lambda ino, _: ino in {step, result.ino}
 
         async def fsync() -> None:
             if synced == "directory":

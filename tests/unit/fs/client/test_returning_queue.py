@@ -80,6 +80,7 @@ CHANGES: dict[str, Change] = {
     "close": lambda f, work: f.setattr(work, mode=0o755),
     "keep to the group": lambda f, work: f.setattr(work, mode=0o770),
     "hide": lambda f, work: f.setattr(work, mode=0o773),
+    "keep the mode": lambda f, work: f.setattr(work, mode=0o777),
     "make sticky": lambda f, work: f.setattr(work, mode=0o1777),
     "chown": lambda f, work: f.setattr(work, uid=ANN),
     "chgrp": lambda f, work: f.setattr(work, gid=ANN),
@@ -106,6 +107,8 @@ UNRELATED = [
     ("rename the subdirectory", "fill it"),
     ("touch", "create another"),
     ("hide", "create another"),
+    ("hide", "hide"),
+    ("hide", "keep the mode"),
     ("setxattr", "set another xattr"),
 ]
 CONFLICTS = [
@@ -144,7 +147,8 @@ def test_a_prefix_is_stored_up_to_the_first_conflict(queued: str, rival: str) ->
             with pytest.raises(FsError, match="were lost"):
                 await a.sync()
         stored = await names(b)
-        assert (b"before" in stored, b"after" in stored) == (True, (queued, rival) in UNRELATED)
+        assert b"before" in stored
+        assert (b"after" in stored) == ((queued, rival) in UNRELATED or queued == "touch")
 
     run(scenario, seeds=1)
 
@@ -202,7 +206,8 @@ def test_a_withdrawn_permission_stops_only_its_users(
         await CHANGES[rival](b, work)
         await b.sync()
         assert await is_stored(world, a) == is_allowed
-        assert {b"note", b"after"} & await names(b) == {b"note", *[b"after"] * is_allowed}
+        goes_on = is_allowed or queued == "touch"  # times are no part of the prefix
+        assert {b"note", b"after"} & await names(b) == {b"note", *[b"after"] * goes_on}
 
     run(scenario, seeds=1)
 
@@ -318,6 +323,9 @@ FILE_CHANGES: dict[str, Callable[[Files, int, int], Awaitable[object]]] = {
     "truncate": lambda f, _work, ino: f.setattr(ino, size=1),
     "touch": lambda f, _work, ino: f.setattr(ino, mtime_ns=5),
     "chmod": lambda f, _work, ino: f.setattr(ino, mode=0o600),
+    "keep the mode": lambda f, _work, ino: f.setattr(ino, mode=0o644),
+    "keep the owner": lambda f, _work, ino: f.setattr(ino, uid=0, gid=0),
+    "share": lambda f, _work, ino: f.setattr(ino, mode=0o666),
     "setxattr": lambda f, _work, ino: f.setxattr(ino, b"user.a", b"1"),
     "link": lambda f, work, ino: f.link(ino, work, f.client.name.encode()),
     "rename": lambda f, work, _ino: f.rename(work, b"old", work, b"new"),
@@ -330,6 +338,10 @@ FILE_UNRELATED = [
     ("rename", "link"),
     ("unlink", "link"),
     ("chmod", "setxattr"),
+    ("chmod", "chmod"),
+    ("replace", "keep the mode"),
+    ("unlink", "keep the owner"),
+    ("chmod", "keep the mode"),
 ]
 FILE_CONFLICTS = [
     *((queued, "write") for queued in ("rename", "replace", "unlink", "chmod")),
@@ -337,7 +349,7 @@ FILE_CONFLICTS = [
     ("rename", "touch"),
     ("replace", "chmod"),
     ("unlink", "setxattr"),
-    ("chmod", "chmod"),
+    ("chmod", "share"),
     ("chmod", "unlink"),
     ("link", "link"),
 ]
