@@ -14,13 +14,13 @@ import errno
 import fcntl
 import functools
 import os
-import stat
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from cfs.core.errors import Refused
 from cfs.fs.disk import media
 from cfs.fs.disk.descriptor import Descriptor
+from cfs.fs.disk.whole import make_directory
 from cfs.net import pages
 
 IOV_MAX = 1024
@@ -234,8 +234,8 @@ class RealDirectory:
 
     def __init__(self, path: str | os.PathLike[str], *, make: bool = True) -> None:
         self.path = Path(path)
-        if make:
-            _make_directories(self.path)
+        if make and not self.path.exists():  # a disk that has turned read-only may refuse a sync
+            make_directory(self.path, parent_mode=0o700)
         descriptor = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         self._descriptor = Descriptor(descriptor)
         try:
@@ -270,8 +270,14 @@ class RealDirectory:
 
     def names(self) -> list[str]:
         """List the names of the directory's regular files, sorted."""
-        with self._descriptor as descriptor, os.scandir(descriptor) as entries:
-            return sorted(e.name for e in entries if e.is_file(follow_symlinks=False))
+        # On Btrfs a descriptor can miss files that are newer than it, and threads share its offset.
+        with self._descriptor as descriptor:
+            fresh = os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=descriptor)
+        try:
+            with os.scandir(fresh) as entries:
+                return sorted(e.name for e in entries if e.is_file(follow_symlinks=False))
+        finally:
+            os.close(fresh)
 
     def remove(self, name: str) -> None:
         """Remove a file from the directory."""
@@ -444,24 +450,6 @@ def _skip(parts: list[memoryview], count: int) -> list[memoryview]:
             return [part[count:], *parts[index + 1 :]]
         count -= len(part)
     return []
-
-
-def _make_directories(path: Path) -> None:
-    """Create `path` and its parents, syncing each new directory entry."""
-    missing: list[Path] = []
-    probe = path.absolute()
-    while not probe.exists():
-        missing.append(probe)
-        probe = probe.parent
-    if not stat.S_ISDIR(probe.stat().st_mode):
-        raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(probe))
-    for directory in reversed(missing):
-        directory.mkdir(mode=0o700, exist_ok=True)
-        parent = os.open(directory.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(parent)
-        finally:
-            os.close(parent)
 
 
 @functools.cache

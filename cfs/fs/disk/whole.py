@@ -31,10 +31,10 @@ def write_whole(path: Path, data: bytes, *, mode: int) -> None:
     sync_directory(path.parent)
 
 
-def make_directory(path: Path, *, mode: int = 0o700) -> None:
-    """Create a directory if it is missing. Missing parents get the default mode."""
+def make_directory(path: Path, *, mode: int = 0o700, parent_mode: int = 0o777) -> None:
+    """Create a directory and its parents, if they are missing."""
     if not path.parent.exists():
-        make_directory(path.parent, mode=0o777)
+        make_directory(path.parent, mode=parent_mode, parent_mode=parent_mode)
     path.mkdir(mode=mode, exist_ok=True)
     with suppress(PermissionError):  # only a readable directory can be synced
         sync_directory(path.parent)  # even if it existed: its creator may not have synced it
