@@ -84,6 +84,7 @@ LITERAL = re.compile(
 """Matches a version constant that a module defines as a literal."""
 ELSEWHERE = {
     "cfs.fs.client.recovery_log": "test_recovery",
+    "cfs.fs.membership.envelope": "test_damaged_directory",
     "cfs.fs.membership.moves": "test_address_moves",
     "cfs.fs.meta.mirror.copy_format": "test_metadata_mirror",
     "cfs.fs.meta.mirror.history": "test_metadata_mirror",

@@ -1,6 +1,7 @@
 """Cluster membership of a process: its identity, cluster map and calls to the cluster leader.
 
 directory         the identity and state that a node keeps on disk
+envelope          the checksum of a node's small files
 process_directory the directory of a metadata node's shard process
 view              the newest cluster map that this process has seen
 moves             address changes that the cluster map does not show yet

@@ -6,8 +6,8 @@
     identity/member           the cluster's last known feature level (one byte), then msgpack of
                               Membership: ids, name, role, address; above level 1 the array ends
                               with the CRC-32C of all preceding bytes, encoded in five bytes
-    map                       the last known cluster map: one version byte, then msgpack; later
-                              versions end with the CRC-32C of all preceding bytes
+    map                       the last known cluster map: one version byte, then msgpack; from
+                              version 2 (level 13), the CRC-32C of all preceding bytes follows
     moves                     address changes that the map does not show yet; see `moves`
     resolved                  the last addresses of host names, a cache; see `cfs.net.resolver`
     master.key                metadata nodes: 32 bytes that wrap the root group's secrets, 0600
@@ -15,10 +15,13 @@
     session.key               after a rotation: 32 bytes from which session numbers derive, 0600
     genesis                   first metadata node: the command that creates the cluster, until it is
                               applied
+    rebuild                   msgpack: the term of each replica that is to be rebuilt, by group
     awaits-map                a restored metadata node; see `cfs.fs.recovery.first_start`
     access                    storage nodes: the access tables; see `cfs.fs.store.last_state`
     wal/ state/               metadata nodes: write-ahead log and applied state (`cfs.fs.meta`)
     disks                     storage nodes: the directories of the disks, one per line
+
+`session.key`, `genesis` and `rebuild` are stored in an `envelope`.
 
 Every file is replaced atomically: temporary file, fsync, rename, fsync of the directory. `member`
 is written last, so a directory that contains it is complete. Older software reads its first byte as
@@ -40,15 +43,22 @@ from cfs.core.formats import CHECK_BYTES, UNREADABLE, Format, has_check, with_ch
 from cfs.core.session_numbers import session_key
 from cfs.fs.disk.whole import make_directory, remove_file, write_whole
 from cfs.fs.display.escaping import quoted
-from cfs.fs.membership import moves
+from cfs.fs.membership import envelope, moves
 from cfs.fs.membership.moves import Move
 from cfs.net.identity import Identity
 
 _MEMBER = Format("the directory of a process", "the process does not start", levels=())
-_MAP = Format("a process's copy of the cluster map", "the process does not start")
+_MAP = Format(
+    "a process's copy of the cluster map",
+    "the process does not start",
+    levels=(levels.OLDEST, levels.CHECKED_FILES),
+)
+_SESSION_KEY_BYTES = 32
+IF_ALONE = (
+    "on the only metadata node, stop it, move its directory away and run cfs node restore-meta"
+)
 BEFORE_RESTORE = "before-restore"
 AWAITS_MAP = "awaits-map"
-_MAP_VERSION = bytes([_MAP.version])
 _MAP_DECODER = msgspec.msgpack.Decoder(ClusterMap)
 
 
@@ -113,7 +123,7 @@ class NodeDirectory:
         except UNREADABLE as error:
             raise Corrupt(
                 f"{self.path}/identity/member cannot be read ({error}); restore it, or "
-                "join the cluster again"
+                f"join the cluster again; {IF_ALONE}"
             ) from error
 
     def identity(self) -> Identity:
@@ -166,9 +176,11 @@ class NodeDirectory:
             if cluster_map.held and (old := self.load_map()) is not None and not old.held:
                 make_directory(self.path / BEFORE_RESTORE)
                 NodeDirectory(self.path / BEFORE_RESTORE).save_map(old)
-        write_whole(
-            self.path / "map", _MAP_VERSION + msgspec.msgpack.encode(cluster_map), mode=0o644
-        )
+        write_whole(self.path / "map", _encode_map(cluster_map), mode=0o644)
+        if cluster_map.level >= levels.CHECKED_FILES:
+            key = _read(self.path / "session.key")
+            if key and len(key) == _SESSION_KEY_BYTES:  # it is written only once otherwise
+                self.write_session_key(key)
         member = _read(self.identity_path / "member")
         if member and member[0] != (level := max(_level_of(member), cluster_map.level)):
             with suppress(*UNREADABLE):  # damage must not get a valid checksum
@@ -243,22 +255,29 @@ class NodeDirectory:
     def session_key(self) -> bytes:
         """Return the key that authenticates client session ids.
 
-        It always derives from the first master key.
+        It always derives from the first master key. Raises Corrupt, Newer.
         """
-        return _read(self.path / "session.key") or session_key(self.master_key())
+        remedy = f"copy it from another metadata node; {IF_ALONE}"
+        key = self._unwrap("session.key", remedy)
+        if key is not None and len(key) != _SESSION_KEY_BYTES:
+            raise Corrupt(f"{self.path}/session.key cannot be read (its size is wrong): {remedy}")
+        return key or session_key(self.master_key())
 
     def write_session_key(self, key: bytes) -> None:
         """Store the key that authenticates client session ids, readable only by this user."""
-        write_whole(self.path / "session.key", key, mode=0o600)
+        write_whole(self.path / "session.key", envelope.wrap(key, self._level()), mode=0o600)
 
     def genesis(self) -> bytes | None:
-        """Return the command that creates the cluster, or None once it has been applied."""
-        return _read(self.path / "genesis")
+        """Return the command that creates the cluster, or None once it has been applied.
 
-    def write_genesis(self, command: bytes) -> None:
-        """Store the command that creates the cluster."""
+        Raises Corrupt, Newer.
+        """
+        return self._unwrap("genesis", "create the cluster again if it has never been used")
+
+    def write_genesis(self, command: bytes, *, level: int | None = None) -> None:
+        """Store the command that creates a cluster of some feature level."""
         make_directory(self.path)
-        write_whole(self.path / "genesis", command, mode=0o600)
+        write_whole(self.path / "genesis", envelope.wrap(command, level), mode=0o600)
 
     def remove_genesis(self) -> None:
         """Delete the stored cluster bootstrap command, once the cluster has been created."""
@@ -266,13 +285,12 @@ class NodeDirectory:
 
     def rebuilding(self) -> dict[int, int]:
         """Return the term of each Raft group whose replica must be rebuilt from its peers."""
-        data = _read(self.path / "rebuild")
+        remedy = "run cfs node rebuild-meta again"
+        data = self._unwrap("rebuild", remedy)
         try:
             return {} if data is None else msgspec.msgpack.decode(data, type=dict[int, int])
         except UNREADABLE as error:
-            raise Corrupt(
-                f"{self.path}/rebuild cannot be read ({error}): run cfs node rebuild-meta again"
-            ) from error
+            raise Corrupt(f"{self.path}/rebuild cannot be read ({error}): {remedy}") from error
 
     def begins_empty(self) -> bool:
         """Return whether this metadata node is marked for rebuild, and so may lack its Raft log."""
@@ -284,7 +302,8 @@ class NodeDirectory:
         `begins_empty` means that all replicas are rebuilt, even if `terms` lists none.
         """
         if terms or begins_empty:
-            write_whole(self.path / "rebuild", msgspec.msgpack.encode(terms), mode=0o644)
+            data = envelope.wrap(msgspec.msgpack.encode(terms), self._level())
+            write_whole(self.path / "rebuild", data, mode=0o644)
         else:
             remove_file(self.path / "rebuild")
 
@@ -299,15 +318,40 @@ class NodeDirectory:
         lines = "".join(f"{disk.absolute()}\n" for disk in disks)
         write_whole(self.path / "disks", lines.encode(), mode=0o644)
 
+    def _level(self) -> int | None:
+        """Return the feature level of the stored map; None if there is no readable one."""
+        with suppress(CfsError):
+            if (cluster_map := self.load_map()) is not None:
+                return cluster_map.level
+        return None
+
+    def _unwrap(self, name: str, remedy: str) -> bytes | None:
+        data = _read(self.path / name)
+        try:
+            return None if data is None else envelope.unwrap(data, f"{self.path}/{name}")
+        except Corrupt as error:
+            raise Corrupt(f"{self.path}/{name} cannot be read ({error}): {remedy}") from error
+
 
 def decode_map(data: bytes, name: str) -> ClusterMap:
     """Decode the contents of a directory's file `map`. Raises Corrupt, Newer."""
-    if data[:1] != _MAP_VERSION and has_check(data):
+    is_checked = data[:1] != b"\x01" and len(data) > CHECK_BYTES and has_check(data)
+    if is_checked and data[0] != _MAP.version:
         raise _MAP.later(data[0], name)
+    remedy = f"fetch it with cfs node rediscover; {IF_ALONE}"
+    if not is_checked and data[:1] == bytes([_MAP.version]):
+        raise Corrupt(f"{name} cannot be read (it fails its checksum): {remedy}")
     try:
-        return _MAP_DECODER.decode(data[1:])
+        return _MAP_DECODER.decode(data[1:-CHECK_BYTES] if is_checked else data[1:])
     except UNREADABLE as error:
-        raise Corrupt(f"{name} cannot be read: {error}; remove it") from error
+        raise Corrupt(f"{name} cannot be read ({error}): {remedy}") from error
+
+
+def _encode_map(cluster_map: ClusterMap) -> bytes:
+    packed = msgspec.msgpack.encode(cluster_map)
+    if cluster_map.level < levels.CHECKED_FILES:
+        return b"\x01" + packed
+    return with_check(bytes([_MAP.version]) + packed)
 
 
 def _verify_member(member: bytes) -> None:

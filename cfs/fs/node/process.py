@@ -24,7 +24,7 @@ from cfs.core.api.incarnations import ID_BYTES, DiskMark
 from cfs.core.api.methods import ROOT_MISSING
 from cfs.core.errors import NotFound, Unavailable, cause_of
 from cfs.fs.data.missing import MissingReporter
-from cfs.fs.membership.directory import Membership
+from cfs.fs.membership.directory import IF_ALONE, Membership
 from cfs.fs.membership.incarnation import EXCLUDED_NAME, ThisIncarnation, require_not_excluded
 from cfs.fs.membership.leader import RootLeader
 from cfs.fs.membership.load_reporter import LoadReporter
@@ -94,7 +94,9 @@ class Process:
         self.transport = self.ports.network(self.counters)
         cluster_map = self.node_directory.load_map()
         if cluster_map is None:
-            raise NotFound(f"{directory} holds no cluster map; enrol it again")
+            raise NotFound(
+                f"{directory} holds no cluster map: fetch it with cfs node rediscover; {IF_ALONE}"
+            )
         self.view = ClusterView(
             cluster_map,
             node_id=self.member.node_id,

@@ -93,7 +93,8 @@ def create_cluster(
     # The first leader raises the cluster to the level of this map.
     first_map = msgspec.structs.replace(map_after(genesis), level=plan.level)
 
-    node_directory.write_genesis(commands.encode(genesis))  # first: it marks the key as unused
+    # The genesis comes first, because it marks the key as unused.
+    node_directory.write_genesis(commands.encode(genesis), level=plan.level)
     node_directory.write_master_key(vault.master_key)
     node_directory.save_map(first_map)
     admin_home = NodeDirectory(directory / "admin")

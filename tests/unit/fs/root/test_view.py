@@ -35,6 +35,7 @@ def _map(epoch: int, *, revoked: tuple[int, ...] = ()) -> ClusterMap:
     )
     return ClusterMap(
         epoch=epoch,
+        level=levels.newest(),
         cluster_id=b"c",
         name="t",
         site=0,
@@ -138,6 +139,7 @@ def test_a_newer_epoch_is_fetched_and_kept(tmp_path: Path) -> None:
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
+@pytest.mark.old_level
 def test_a_node_directory_follows_the_feature_level_and_keeps_its_identity(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
