@@ -5,11 +5,15 @@ import json
 import os
 import re
 import shutil
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from cfs.cli.commands.up import free_port
 from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.meta.mirror import history
 from cfs.fs.meta.mirror.copy_format import files_on
 from cfs.fs.node import processes
 from cfs.fs.root.storage.segments.collector import HELD
@@ -169,6 +173,76 @@ def test_a_start_with_an_emptied_log_does_not_pass_the_damage_on_to_the_mirror(t
         compare(command, documented.replace(" a is", " meta1 is").replace("/srv/a", "…"), printed)
         cluster.up(*as_options(disks))
         assert (cluster.mount / "file").read_text() == SECRET
+
+
+@pytest.mark.acceptance
+def test_a_rotation_of_the_master_key_survives_a_lost_and_a_reverted_system_disk(
+    tmp_path, new_disk
+):
+    def rewrapped():
+        rows = json.loads(admin(cluster, "jobs", "--json").stdout)
+        return "delete the old key" in str(rows)
+
+    def refusal():
+        return cfs("serve", "meta", "--dir", meta, check=False).stderr
+
+    disks = [new_disk() for _ in range(2)]
+    with running(tmp_path, *OPTIONS, *as_options(disks)) as cluster:
+        wait_for_mirror(cluster, 2)
+        admin(cluster, "set", "lock_grace_s", 1)
+        write_durably(cluster.mount / "file", SECRET.encode() * 50_000)
+        meta = cluster.state / "meta1"
+        cluster.down()
+        shutil.copytree(meta, tmp_path / "snapshot")
+        cluster.up()
+        words = ("key", "replace-master", "--dir", cluster.state / "admin")
+        with subprocess.Popen([sys.executable, "-m", "cfs.cli.main", *words]) as command:
+            try:
+                until(rewrapped, seconds=WAIT_S, what="the secrets have the next key")
+                kill(cluster, "meta1")
+            finally:
+                command.kill()
+        key = lose_system_disk(cluster, disks)
+        restore_meta(cluster, key, disks)
+        cluster.up(*as_options(disks))
+        assert (cluster.mount / "file").read_text() == SECRET * 50_000
+        until(lambda: not (meta / "master.next").exists(), seconds=WAIT_S, what="the promotion")
+        runs = meta / history.FILE_NAME
+        until(lambda: history.decode(runs.read_bytes()).key[0] == 2, seconds=WAIT_S, what="rewrap")
+
+        cluster.down()
+        copies = [files_on(disk) for disk in disks]
+        shutil.copyfile(tmp_path / "snapshot/master.key", meta / "master.key")
+        assert "master.key is not the key of this node's metadata" in refusal()
+        shutil.rmtree(meta)
+        shutil.copytree(tmp_path / "snapshot", meta, copy_function=shutil.copy)  # without the times
+        assert "with the master key that was saved last" in refusal()
+        assert [files_on(disk) for disk in disks] == copies
+
+
+@pytest.mark.acceptance
+def test_changes_wait_and_reads_go_on_while_the_mirror_has_no_disk(tmp_path, new_disk):
+    def is_reported():
+        return "files cannot be changed" in admin(cluster, "jobs", "--workers", "--json").stdout
+
+    disks = [new_disk() for _ in range(2)]
+    with running(tmp_path, *OPTIONS, *as_options(disks)) as cluster:
+        wait_for_mirror(cluster, 2)
+        write_durably(cluster.mount / "old", SECRET.encode())
+        with ThreadPoolExecutor() as pool:
+            with contextlib.ExitStack() as covers:
+                for disk in disks:
+                    run("mount", "-t", "tmpfs", "tmpfs", disk)
+                    covers.callback(run, "umount", "--lazy", disk)
+                writing = pool.submit(write_durably, cluster.mount / "new", SECRET.encode())
+                until(is_reported, seconds=WAIT_S, what="the report")
+                assert (cluster.mount / "old").read_text() == SECRET
+                assert not writing.done()
+            writing.result(2 * WAIT_S)
+        wait_for_mirror(cluster, 2)
+        restore_meta(cluster, lose_system_disk(cluster, disks), disks)
+        cluster.up(*as_options(disks))
+        assert (cluster.mount / "new").read_text() == SECRET
 
 
 def damage(path, text):

@@ -27,12 +27,13 @@ def discard_mirror(
     A metadata node keeps a copy that is newer than its own metadata, or that it cannot judge. To
     get those changes back, run `cfs node restore-meta` instead. Run this on the node's machine.
     """
-    from cfs.fs.meta.mirror.copy_format import files_on  # noqa: PLC0415 - slow import
-    from cfs.fs.meta.mirror.directory import RealMirrorDirectory  # noqa: PLC0415
+    from cfs.fs.meta.mirror.copy_format import MOVED, files_on  # noqa: PLC0415 - slow import
+    from cfs.fs.meta.mirror.directory import DIRECTORY, RealMirrorDirectory  # noqa: PLC0415
 
     paths = list(dict.fromkeys(path.absolute() for path in copies))
     for path in paths:
-        if path not in files_on(path.parent.parent):
+        is_note = (path.parent.name, path.suffix) == (DIRECTORY, MOVED) and path.is_file()
+        if not is_note and path not in files_on(path.parent.parent):
             raise NotFound(
                 f"{quoted(path)} is no copy of a mirror: name a file in DISK/metadata-mirror"
             )

@@ -92,6 +92,16 @@ def judge_rejected(ending: Ending, applied: Mapping[int, int]) -> Verdict:
     return Verdict.UNKNOWN if is_ahead else Verdict.OLDER
 
 
+def judge_locked(generation: int, own_generation: int, *, is_created_later: bool) -> Verdict:
+    """Judge a copy that needs another master key, by the generations of that key and the node's.
+
+    A generation is 0 if it was not recorded. The copy's age then decides: it `is_created_later`
+    than the node's key was stored. An earlier key proves nothing, as histories can part.
+    """
+    is_newer = generation >= own_generation if generation else is_created_later
+    return Verdict.NEWER if is_newer else Verdict.UNKNOWN
+
+
 def _has_applied_more(ending: Ending, applied: Mapping[int, int]) -> bool:
     if not applied:  # the node has lost its state, unless the last write removed its last group
         return bool(ending.certain.applied and ending.possible.applied)

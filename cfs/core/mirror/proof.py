@@ -2,7 +2,9 @@
 
 A node that goes on without a copy marks it if its disk allows that, and otherwise only leaves it
 out of the frames of the other copies. So a copy cannot speak for itself: the proof needs the end of
-every copy that might have outlived it. No proof covers a time in which no data disk was writable.
+every copy that might have outlived it. A node that loses all its copies can tell none of them. So
+the proof needs `QUORUM` copies that are marked as current, and a node which may have left that many
+behind acknowledges no change of a file until it has a copy again.
 """
 
 from __future__ import annotations
@@ -13,6 +15,8 @@ from typing import NamedTuple
 from cfs.core.mirror.lineage import Tail
 
 Position = tuple[int, int]
+QUORUM = 2
+"""The number of disks whose copies must agree on the last change."""
 
 
 class Witness(NamedTuple):
@@ -45,7 +49,6 @@ class Evidence(NamedTuple):
     witnesses: Sequence[Witness]
     unreadable: Sequence[Unreadable]
     lost_disks: Sequence[str]
-    disk_count: int
 
 
 def is_outdated(copy: Witness, witnesses: Sequence[Witness]) -> bool:
@@ -74,6 +77,6 @@ def doubts(copy: Witness, evidence: Evidence) -> Iterator[str]:
     for other in evidence.witnesses:
         if other.position > copy.position and (other.is_complete or not is_confirmed):
             yield f"{other.path} has later writes, but cannot be restored"
-    needed = min(2, len(copy.copies), evidence.disk_count)
-    if len({other.disk for other in abreast}) < needed and not evidence.lost_disks:
+    disks = {other.disk for other in abreast if other.is_complete and other.is_marked_current}
+    if len(disks) < QUORUM and not evidence.lost_disks:
         yield f"no other disk has a copy that confirms the end of {copy.path}"

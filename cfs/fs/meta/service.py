@@ -116,7 +116,7 @@ from cfs.fs.meta.shard.full_disk import check_replication
 from cfs.fs.meta.shard.leader import Belongs, ShardLeader, not_leader
 from cfs.fs.meta.shard.mutation import Mutations
 from cfs.fs.meta.shard.reader_flushes import FlushingRead
-from cfs.fs.meta.shard.readers import check_reader, check_secondary
+from cfs.fs.meta.shard.readers import check_reader, check_secondary, is_reading
 from cfs.fs.meta.shard.reaper import reap
 from cfs.fs.meta.shard.sorted_names import NameIndexes
 from cfs.fs.meta.transactions import participant
@@ -157,13 +157,14 @@ class MetaService:
         is_full: Callable[[Group], bool] = lambda _group: False,
         admit: Callable[[Group], Awaitable[None]] | None = None,
         is_held: Callable[[], bool] = lambda: False,
+        require_mirror: Callable[[], None] = lambda: None,
     ) -> None:
         """Create the RPC service for the metadata shards that this node leads.
 
         `expiry_clock` ends trash and file retention, unless `is_held`; `level` is the feature
         level. `belongs` tells whose a session may be: `SessionNumbers.belongs`. `is_full` tells
         whether a group's disks are full: `DiskSpace.is_full`. `admit` paces changes:
-        `CatchUp.admit`.
+        `CatchUp.admit`. `require_mirror` raises Unavailable while no change may be acknowledged.
         """
         self.transactions = Transactions(shard_count=shard_count, leader_of=self.shard_leader)
         self._host = host
@@ -173,6 +174,7 @@ class MetaService:
         self._name_indexes = NameIndexes(is_full)
         self._admit = admit
         self._is_held = is_held
+        self._require_mirror = require_mirror
         self._mutations = Mutations(self.transactions, is_full, shard_count)
         self._shard_count = shard_count
         self._level = level
@@ -335,10 +337,15 @@ class MetaService:
             check_reader(request.ops)
         if context.peer.role != Role.META and any(getattr(op, "volume", 0) for op in request.ops):
             raise Refused("only metadata nodes create the root of a volume")
+        if is_change := not is_reading(request.ops):
+            self._require_mirror()
         if self._admit is not None:
             await self._admit(self.shard_leader(request.shard).group)
         await self.shard_leader(request.shard).stagger_serials()
-        return await self._mutations.run(self.shard_leader(request.shard), context.peer, request)
+        reply = await self._mutations.run(self.shard_leader(request.shard), context.peer, request)
+        if is_change:  # this very write may have lost the last copy
+            self._require_mirror()
+        return reply
 
     def _lookup(self, context: Context, request: meta.Lookup, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)

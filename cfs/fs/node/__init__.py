@@ -7,6 +7,7 @@ Assembly
     shard_process  a further process of a metadata node
     meta_mirror    decides when and where a metadata node mirrors its log and state
     mirrored_files reads the small files for the mirror, without their damage
+    key_check      checks a metadata node's master key at its start
     roll_call      lets a metadata node learn that it was removed, copied or reverted
     storage_node   a storage node
     client_node    a client, and `open_files` for Python programs

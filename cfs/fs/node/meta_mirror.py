@@ -14,12 +14,13 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api.cluster import Role
-from cfs.core.errors import CfsError, Unavailable
+from cfs.core.errors import CfsError, Refused, Unavailable
 from cfs.core.kv import ViewableStore
 from cfs.core.place.replicas import REPLICAS
 from cfs.fs.disk import media
 from cfs.fs.disk.port import Directory
 from cfs.fs.disk.whole import RealStateFile, StateFile
+from cfs.fs.display.escaping import quoted
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.meta.log.wal import Wal
 from cfs.fs.meta.mirror import history
@@ -29,6 +30,8 @@ from cfs.fs.meta.mirror.directory import RealMirrorDirectory
 from cfs.fs.meta.mirror.keeper import Mirror, MustRestore, Need, advance
 from cfs.fs.meta.mirror.survey import MasterKey, Members
 from cfs.fs.meta.replicas.host import Host
+from cfs.fs.meta.state.state import State
+from cfs.fs.node.key_check import opens_secrets
 from cfs.fs.node.mirrored_files import MasterKeyFile, MirroredFiles
 from cfs.fs.node.ports import SystemPorts
 from cfs.fs.node.process import Process
@@ -87,6 +90,20 @@ class MetaMirror:
             return self._mirror.open_log(open_log)
         return open_log(self._log_directory)
 
+    def check_key(self, log: Wal, state: State) -> None:
+        """Keep a wrong master key from the mirror. Raises Refused if no peer has the right one."""
+        process = self._process
+        home = process.node_directory
+        if self._mirror is None or opens_secrets(home, log, state):
+            return
+        if sum(node.is_meta_node for node in process.view.map.nodes) == 1:
+            raise Refused(
+                f"{home.path}/master.key is not the key of this node's metadata: put the key that "
+                "was saved last there; if it is that key, the metadata is out of date, so stop "
+                f"all nodes here, move {quoted(home.path)} away and run cfs node restore-meta"
+            )
+        self._home.key.distrust()
+
     def resume(self, host: Host) -> None:
         """Continue the existing copies before the node serves. Raises MustRestore."""
         self._host = host
@@ -105,6 +122,17 @@ class MetaMirror:
     def may_be_behind(self) -> bool:
         """Return whether a data disk may have later changes, whose file data looks like garbage."""
         return self._mirror is not None and self._mirror.may_be_behind
+
+    def require_copy(self) -> None:
+        """Raise Unavailable while a change of a file must not be acknowledged."""
+        if self._mirror is not None and self._mirror.must_wait:
+            raise Unavailable("no data disk can hold the metadata mirror; see cfs status")
+
+    async def send_files(self) -> None:
+        """Make the present small files of the node durable in the copies."""
+        if self._mirror is not None and self._host is not None:
+            async with self._turn:
+                await self._process.threads.run(self._mirror.send_files, self._need(self._host))
 
     async def scrub(self, *, repair: bool) -> tuple[str, bool]:
         """Verify the copies and the small files; return any damage, and whether it is repaired."""
@@ -171,7 +199,8 @@ class MetaMirror:
         return Need(
             wanted=self._wanted(host),
             used_bytes=host.log.bytes_used() + self.store.bytes_used(),
-            stores_history=self._process.view.map.level >= levels.MIRROR_RUNS,
+            level=self._process.view.map.level,
+            has_peer=all(len(group.state.config.voters) > 1 for group in host.groups.values()),
         )
 
     def _wanted(self, host: Host | None) -> int:
@@ -201,7 +230,7 @@ class SystemHome:
         self._process = process
         self._mount_point = media.mount_point(self.path)
         self._files = MirroredFiles(self.path)
-        self._key = MasterKeyFile(process.directory / "master.key", is_key_in_use)
+        self.key = MasterKeyFile(process.directory / "master.key", is_key_in_use)
         self._list_fault = ""
 
     def list_disks(self) -> dict[str, str] | None:
@@ -239,7 +268,7 @@ class SystemHome:
 
     def master_key(self) -> MasterKey:
         """Return the master key; the last intact one if its file is damaged."""
-        return self._key.read()
+        return self.key.read()
 
     def files(self) -> dict[str, bytes] | None:
         """Return the last intact contents of the small files; None if they never were intact."""
@@ -255,7 +284,7 @@ class SystemHome:
             f"{fault}: correct it, or run cfs admin scrub --deep"
             for fault in list(self._files.damage.values())[:1]
         ]
-        return list(filter(None, [*files, self._key.damage, self._list_fault]))
+        return list(filter(None, [*files, self.key.damage, self._list_fault]))
 
     def _storage_directories(self) -> list[Path]:
         directory = self._process.directory.absolute()

@@ -100,18 +100,7 @@ class MetaNode:
         begins_empty = process.node_directory.begins_empty()
         self._open(rebuilt=begins_empty)
         begin_empty(self.log, self.state, process.node_directory.rebuilding())
-        with self._advising():
-            self.host: Host = Host(
-                node=node,
-                log=self.log,
-                state=self.state,
-                machines=self._machine,
-                send=PoolSender(node=node, pool=process.pool, disk_full=self._is_disk_full),
-                threads=process.threads,
-                seed=int.from_bytes(process.entropy.random_bytes(8), "big"),
-                inline_log=process.ports.inline_log,
-                requests=lambda: process.usage.requests,
-            )
+        self.host: Host = self._new_host()
         self.mirror.resume(self.host)
         if begins_empty:
             process.node_directory.write_rebuilding({})
@@ -145,10 +134,15 @@ class MetaNode:
             is_full=self.host.disk_space.is_full,
             admit=self.host.catch_up.admit,
             is_held=lambda: process.view.map.held,
+            require_mirror=self.mirror.require_copy,
         )
         self._journal_links = self._link_server()
         self.journals = JournalService(
-            self.host, self.service.shard_leader, self._belongs, self._linked
+            self.host,
+            self.service.shard_leader,
+            self._belongs,
+            self._linked,
+            require_mirror=self.mirror.require_copy,
         )
         self.leaders = Leaders(
             node=node,
@@ -160,6 +154,22 @@ class MetaNode:
         self._links = SiteLinks(process.directory, lambda: self.root_server.vault)
         self.root_server: RootServer = self._root_office(uploader)
         self.leaders.serve(self.root_server.handlers)
+
+    def _new_host(self) -> Host:
+        process, node = self.process, self.process.member.node_id
+        with self._advising():
+            self.mirror.check_key(self.log, self.state)
+            return Host(
+                node=node,
+                log=self.log,
+                state=self.state,
+                machines=self._machine,
+                send=PoolSender(node=node, pool=process.pool, disk_full=self._is_disk_full),
+                threads=process.threads,
+                seed=int.from_bytes(process.entropy.random_bytes(8), "big"),
+                inline_log=process.ports.inline_log,
+                requests=lambda: process.usage.requests,
+            )
 
     def _link_server(self) -> LinkServer | None:
         process = self.process
@@ -196,6 +206,7 @@ class MetaNode:
             outgrown=process.outgrown,
             workers=process.workers,
             may_be_behind=self.mirror.may_be_behind,
+            mirror_files=self.mirror.send_files,
             is_main=self.IS_MAIN and isinstance(process.ports, SystemPorts),
         )
 
@@ -258,7 +269,10 @@ class MetaNode:
 
     def _is_key_in_use(self, key: bytes) -> bool:
         """Confirm a new master key. Only the main process knows it other than from its file."""
-        return not self.IS_MAIN or key == self.root_server.vault.master_key
+        if not self.IS_MAIN:
+            return True
+        vault = self.root_server.vault
+        return key in (vault.next_key, vault.master_key)  # in the order of a promotion
 
     @contextmanager
     def _advising(self, *other_damage: type[Exception]) -> Iterator[None]:
@@ -277,8 +291,9 @@ class MetaNode:
         directory, me = quoted(self.process.directory), self.process.member.node_id
         if any(group.voters == (me,) for group in self.process.view.map.groups):
             return (
-                f"it has no other replica, so move {directory} away, and run 'cfs node "
-                "restore-meta' with the data disks; without a mirror, restore a metadata backup"
+                f"it has no other replica, so stop all nodes here, move {directory} away, and run "
+                "'cfs node restore-meta' with the data disks; without a mirror, restore a metadata "
+                "backup"
             )
         return (
             "nothing is lost if its peers are intact; run 'cfs node rebuild-meta --dir "

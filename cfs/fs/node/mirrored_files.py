@@ -3,7 +3,8 @@
 The mirror must not take over their damage. So a file that has vanished, fails its check, or has
 changed without being written counts with its last intact contents, and is reported.
 
-The master keys are not mirrored. With them, a replaced key would reveal its successor.
+The master key is not mirrored. Its successor is, during a rotation: the secrets then need the new
+key, while the copies open with the old one, which is the only one that the operator can have.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from cfs.core import levels
 from cfs.core.errors import CfsError, Corrupt
 from cfs.core.formats import has_check
 from cfs.fs.disk.whole import write_whole
-from cfs.fs.membership import moves
+from cfs.fs.membership import envelope, moves
 from cfs.fs.membership.directory import decode_map
 from cfs.fs.meta.log import log_owner
 from cfs.fs.meta.mirror import history
@@ -32,12 +33,11 @@ from cfs.net.identity import Identity
 from cfs.net.wrapping import MASTER_KEY_BYTES
 
 _CONSTANT = (
-    "session.key",
     log_owner.NOTE_NAME,
     f"wal/{log_owner.FILE_NAME}",
     f"state/{log_owner.STATE_NAME}",
 )
-_TEMPORARY = ("genesis", "moves")
+_TEMPORARY = ("genesis", "moves", "master.next")
 _IDENTITY = ("identity/ca.pem", "identity/identity.pem")
 MEMBER = "identity/member"
 NAMES = (
@@ -45,6 +45,7 @@ NAMES = (
     *_IDENTITY,
     MEMBER,
     "map",
+    "session.key",
     "time.json",
     history.FILE_NAME,
     *_TEMPORARY,
@@ -101,6 +102,8 @@ class MirroredFiles:
         if known is None or found.data != known.data:
             if known is not None and (name in _CONSTANT or _is_unwritten(found, known)):
                 raise Corrupt("it has changed without being replaced")
+            if known is not None and name == "session.key":  # only its envelope may change
+                _require_same_contents(name, found.data, known.data)
             self._check(name, found.data)
         self._intact[name] = found
 
@@ -111,6 +114,8 @@ class MirroredFiles:
             _check_identity(Identity.load(self._directory / "identity"))
         elif name == "map":
             decode_map(data, name)
+        elif name in ("session.key", "genesis"):
+            envelope.unwrap(data, name)
         elif name == "moves":
             moves.decode(data, name)
         elif name == MEMBER and data[:1] != bytes([levels.OLDEST]) and not has_check(data):
@@ -127,9 +132,14 @@ class MasterKeyFile:
         self.damage = ""
         self._path = path
         self._is_in_use = is_in_use
+        self._is_wrong = False
         self._intact = _read(path)
         if len(self._intact.data) != MASTER_KEY_BYTES:
             raise Corrupt(f"{path} is no master key")
+
+    def distrust(self) -> None:
+        """Note that the key of the start is not the cluster's."""
+        self._is_wrong = True
 
     def read(self) -> MasterKey:
         """Return the last intact key."""
@@ -138,13 +148,14 @@ class MasterKeyFile:
             if (found := _read(self._path)).data != self._intact.data:
                 is_new = found.inode != self._intact.inode and len(found.data) == MASTER_KEY_BYTES
                 if is_new and self._is_in_use(found.data):
-                    self._intact = found
+                    self._intact, self._is_wrong = found, False
                 else:
                     fault = "it is not the key in use"
         except OSError as error:
             fault = describe(error)
+        fault = fault or "it is not the cluster's key" * self._is_wrong
         self.damage = fault and f"{self._path} is damaged ({fault}): put the saved key there"
-        return MasterKey(self._intact.data, self._intact.modified_ns // 10**9)
+        return MasterKey(self._intact.data, self._intact.modified_ns // 10**9, self._is_wrong)
 
 
 def _read(path: Path) -> _Version:
@@ -155,6 +166,11 @@ def _read(path: Path) -> _Version:
 
 def _is_unwritten(found: _Version, known: _Version) -> bool:
     return (found.inode, found.modified_ns) == (known.inode, known.modified_ns)
+
+
+def _require_same_contents(name: str, data: bytes, known: bytes) -> None:
+    if envelope.unwrap(data, name) != envelope.unwrap(known, name):
+        raise Corrupt("its contents have changed")
 
 
 def _check_identity(identity: Identity) -> None:

@@ -26,6 +26,7 @@ from cfs.fs.meta.mirror.copy_format import (
     Reader,
     mark,
     node_of,
+    notes_among,
 )
 from cfs.fs.meta.mirror.directory import DIRECTORY, MirrorDirectory
 from cfs.fs.meta.mirror.ending import Empty, Locked, Readable, read_ending
@@ -66,19 +67,20 @@ class Chooser:
         self._disk_ids: set[str] = set()
         self._copies: list[Readable] = []
         self._unreadable: list[proof.Unreadable] = []
-        self._locked: list[proof.Unreadable] = []
+        self._locked: dict[Path, Header] = {}
         self._damaged: list[Readable] = []
         for directory in self._directories.values():
             self._read_disk(directory, master_key)
-        newest_s = max((copy.last.time_s for copy in self._copies), default=0)
-        for locked in self._locked:
-            if not self._copies or ((locked.created_s or 0) > newest_s and not accept_loss):
+        self._later = [path for path, header in self._locked.items() if self._is_later(header)]
+        """The copies under another master key that may have later changes than all others."""
+        for path in self._later:
+            if not self._copies or (path.suffix != REJECTED and not accept_loss):
                 otherwise = (
                     "; if this is that key, the node has since run with an earlier or wrong one: "
                     "give up the changes of that time with --accept-loss"
                 )
                 raise Refused(
-                    f"this master key does not open {locked.path}: use the key that was saved "
+                    f"this master key does not open {path}: use the key that was saved "
                     f"last, after any cfs key replace-master{otherwise * bool(self._copies)}"
                 )
         if not self._copies:
@@ -128,10 +130,14 @@ class Chooser:
             doubts.append(f"{copy.path} is outdated, because the node went on without it")
         if not copy.header.owner.parent:
             self._require_all_disks(replay.files.disks)
+        if later := [path for path in self._later_of(node_id) if path.suffix != REJECTED]:
+            doubts.append(f"{later[0]} needs another master key, and may have later changes")
+        if notes := self._later_notes(node_id, replay):
+            doubts.append(f"{notes[0]} shows that the node has gone on with other disks")
         if not doubts:
             unreadable = [each for each in self._unreadable if _node_at(each.path) == node_id]
             lost = [str(path) for path in self._lost_disks]
-            evidence = proof.Evidence(witnesses, unreadable, lost, len(self._disk_ids))
+            evidence = proof.Evidence(witnesses, unreadable, lost)
             doubts += proof.doubts(copy.witness, evidence)
         if doubts and not self._accept_loss:
             fact = f"{'; '.join(doubts)}; changes after {format_time(copy)} may be missing"
@@ -143,18 +149,20 @@ class Chooser:
         """Mark a process's other copies, so that they are not resumed and do not stop the node."""
         chosen = choice.copy
         rivals = self._earlier(chosen, choice.replay, Verdict.NEWER)
-        for copy in self._of(chosen.header.owner.node_id):
+        node_id = chosen.header.owner.node_id
+        later = *self._later_of(node_id), *self._later_notes(node_id, choice.replay)
+        marks = dict.fromkeys(later, REJECTED)
+        for copy in self._of(node_id):
             is_behind = (chosen.ending.run, 0) <= copy.last.position < chosen.last.position
             if copy.last.position > chosen.last.position or copy in rivals:
-                suffix = REJECTED
+                marks[copy.path] = REJECTED
             elif copy.path.suffix == CURRENT and (is_behind or copy in self._damaged):
-                suffix = OUTDATED
-            else:
-                continue
+                marks[copy.path] = OUTDATED
+        for path, suffix in marks.items():
             try:
-                mark(self._directories[copy.path.parents[1]], copy.path.name, suffix)
+                mark(self._directories[path.parents[1]], path.name, suffix)
             except OSError as error:
-                self.warnings.append(f"{copy.path} cannot be renamed: {describe(error)}")
+                self.warnings.append(f"{path} cannot be renamed: {describe(error)}")
 
     def _read_disk(self, directory: MirrorDirectory, master_key: bytes) -> None:
         if (disk := directory.identity()) is None:
@@ -173,9 +181,28 @@ class Chooser:
             except (Corrupt, OSError) as error:
                 known = (header.copy_id, header.created_s) if header else (None, None)
                 self._unreadable.append(proof.Unreadable(str(path), *known))
-                if isinstance(error, Locked):
-                    self._locked.append(self._unreadable[-1])
+                if header and isinstance(error, Locked):
+                    self._locked[path] = header
                 self.warnings.append(f"{path} cannot be used: {describe(error)}")
+
+    def _is_later(self, locked: Header) -> bool:
+        generations = [c.header.generation for c in self._copies if c.header.owner == locked.owner]
+        if generations and locked.generation >= max(1, *generations):
+            return True
+        return all(locked.created_s > copy.last.time_s for copy in self._copies)
+
+    def _later_of(self, node_id: int) -> list[Path]:
+        return [path for path in self._later if node_of(path.name) == node_id]
+
+    def _later_notes(self, node_id: int, replay: Replay) -> list[Path]:
+        """Return the notes of the moves that a copy's history does not have."""
+        known = history.decode(replay.files.files.get(history.FILE_NAME))
+        return [
+            directory.disk / DIRECTORY / name
+            for directory in self._directories.values()
+            for name, number in notes_among(directory.names(), node_id).items()
+            if history.is_later_move(number, known.runs, known.moves)
+        ]
 
     def _of(self, node_id: int) -> list[Readable]:
         return [copy for copy in self._copies if copy.header.owner.node_id == node_id]

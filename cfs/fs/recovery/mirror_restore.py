@@ -19,7 +19,7 @@ from cfs.core.errors import Refused
 from cfs.core.kv import Store
 from cfs.fs.disk.port import Directory
 from cfs.fs.disk.real import RealDirectory
-from cfs.fs.disk.whole import remove_file, sync_directory, write_whole
+from cfs.fs.disk.whole import make_directory, remove_file, sync_directory, write_whole
 from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.membership.process_directory import ProcessDirectory
@@ -94,6 +94,11 @@ def restore(
     for choice in choices.values():
         chooser.settle(choice)
     remove_file(directory / UNFINISHED)
+    if home.next_master_key():
+        chooser.warnings.append(
+            "the master key was being replaced: once the node runs, finish that with cfs key "
+            "replace-master, and save the new key"
+        )
     return Restored(home.membership().name, main.copy, doubts, has_peers, chooser.warnings)
 
 
@@ -135,21 +140,19 @@ def _distrust_logs(choices: dict[Path, Choice]) -> None:
 def _write_files(directory: Path, files: dict[str, bytes]) -> None:
     for name in NAMES:
         if name in files and name != MEMBER:
-            (directory / name).parent.mkdir(mode=0o700, exist_ok=True)
+            make_directory((directory / name).parent)
             write_whole(directory / name, files[name], mode=0o600)
 
 
 def _empty(directory: Path) -> None:
     """Create the directory, or remove an unfinished restore from it. Raises Refused."""
-    directory.parent.mkdir(parents=True, exist_ok=True, mode=0o755)
-    directory.mkdir(mode=0o700, exist_ok=True)
+    make_directory(directory)
     if (directory / UNFINISHED).exists() and not (directory / MEMBER).exists():
         _clear(directory)
     if any(path.name != "lost+found" for path in directory.iterdir()):
         raise Refused(f"{directory} is not empty: move it away, or choose another --dir")
     (directory / UNFINISHED).touch()
     sync_directory(directory)
-    sync_directory(directory.parent)
 
 
 def _clear(directory: Path) -> None:

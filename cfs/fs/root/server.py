@@ -6,7 +6,7 @@ pool, the RPC server with `handlers`, then `run`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from types import MappingProxyType
 
@@ -48,6 +48,9 @@ class RootServer:
 
     The simulator and shard processes pass no `is_main`, and run no reports. Some unit tests also
     omit `data`, `connect` and `links`, and lack the features that need those.
+
+    `run` runs the control plane until cancelled. `hand_over` transfers all leaderships before a
+    planned stop, so that no election delays clients.
     """
 
     def __init__(
@@ -71,6 +74,7 @@ class RootServer:
         number: Number = plain_session_number,
         outgrown: Mapping[tuple[str, str], str] = MappingProxyType({}),
         may_be_behind: Callable[[], bool] = lambda: False,
+        mirror_files: Callable[[], Awaitable[None]] | None = None,
         is_main: bool = False,
     ) -> None:
         self.detector = detector = Detector(limits)
@@ -87,6 +91,7 @@ class RootServer:
             workers=workers,
             busy=detector.clients_queue,
             busy_at=detector.clients_queue_at,
+            mirror_files=mirror_files,
         )
         self.replica, self.vault, self.jobs = runtime.replica, runtime.vault, runtime.jobs
         self.tables = runtime.tables
@@ -122,9 +127,7 @@ class RootServer:
             self._service(runtime, cluster, access, number),
         )
         self.run = runtime.run
-        """Runs the control plane until cancelled."""
         self.hand_over = cluster.members.hand_over
-        """Transfers all leaderships before a planned stop, so that no election delays clients."""
 
     def _status(
         self, runtime: Runtime, access: Access, outgrown: Mapping[tuple[str, str], str]

@@ -72,6 +72,9 @@ BUGS = {
     "a copy speaks for itself": Bug(
         _patch(proof, "doubts", lambda *_: ()), ("unmount", "kill_disk")
     ),
+    "changes are acknowledged without a copy": Bug(
+        _patch(keeper.Mirror, "must_wait", False), ("mount_late", "remove_directory")
+    ),
     "a damaged last batch is cut from the copies": Bug(
         _patch(sources.MirroredLog, "holds", lambda *_: True), ("flip_log",)
     ),

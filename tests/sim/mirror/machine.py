@@ -22,7 +22,7 @@ from cfs.fs.meta.log.wal import Wal
 from cfs.fs.meta.log.wal_format import Kind, Record
 from cfs.fs.meta.mirror import history
 from cfs.fs.meta.mirror.copies import DataDisk
-from cfs.fs.meta.mirror.copy_format import Owner
+from cfs.fs.meta.mirror.copy_format import MOVED, Owner
 from cfs.fs.meta.mirror.keeper import Mirror, Need
 from cfs.fs.meta.mirror.survey import MasterKey, Members
 from cfs.fs.meta.state.group_record import (
@@ -75,8 +75,8 @@ class Disk(MemoryDirectory):
         return self.hardware
 
     def contents(self):
-        """Return the files without touching the disk, even if it is not mounted."""
-        return {name: bytes(content.now) for name, content in self._names.items()}
+        """Return the files except notes, without touching the disk, even if it is not mounted."""
+        return {n: bytes(c.now) for n, c in self._names.items() if not n.endswith(MOVED)}
 
 
 class Store(MemoryStore):
@@ -144,7 +144,7 @@ class Machine:
         self.saved_keys = [self.key.key]
         self.mirror = None
         self.acknowledged = []
-        """Each acknowledged change, with the number of complete copies at that time."""
+        """Each acknowledged change, and whether a restore must have it or doubt."""
         self.format_system()
         self.list_all()
         Wal(self.system).write([Record(Kind.RESET, GROUP, _position(0))])
@@ -187,7 +187,7 @@ class Machine:
 
     @property
     def need(self):
-        return Need(self.wanted, self.used_bytes, self.level >= levels.MIRROR_RUNS)
+        return Need(self.wanted, self.used_bytes, self.level)
 
     def start(self, *, rebuilt=False):
         """Start the node. Raises Corrupt, MustRestore."""
@@ -229,13 +229,14 @@ class Machine:
         self.start()
 
     def write(self, count=1):
-        """Acknowledge changes without applying them."""
+        """Log changes without applying them, and acknowledge them if the mirror allows that."""
         for _ in range(count):
             change, index = self.random_bytes(12), self.applied + len(self.pending) + 1
             entry = LogEntry(index=index, term=1, kind=EntryKind.COMMAND, data=change)
             self.log.write([Record(Kind.ENTRIES, GROUP, (entry,))])
             self.pending.append(change)
-            self.acknowledged.append((change, len(self.mirror.complete)))
+            if not self.mirror.must_wait:
+                self.acknowledged.append((change, self._is_protected()))
 
     def flush(self):
         """Apply the changes: each gets a key of its own, and sets or deletes a shared one."""
@@ -284,6 +285,12 @@ class Machine:
 
     def problems(self):
         return self.mirror.problems(self.need)
+
+    def _is_protected(self):
+        """A node knows the disks of its copies while they are listed, and records them."""
+        is_listed = self.listed is not None and len(self.listed) == len(self.disks)
+        is_recorded = self.level >= levels.MIRROR_HOLDERS and is_listed and self.wanted
+        return bool(self.mirror.complete or is_recorded)
 
     def _record(self):
         data = self.store.get(meta_key(GROUP))

@@ -5,7 +5,8 @@ While the acknowledged state is intact anywhere, CFS keeps it, and the recovery 
 * Between two faults, the data disks lose no acknowledged change that one of their copies had.
 * After the recovery the node has every change that was intact. If a system disk that went back in
   time has started a second history, the node has one of them, and the operator has been told.
-* A restore that needs no `--accept-loss` has every change that was acknowledged with a copy.
+* A restore that needs no `--accept-loss` has every acknowledged change, unless a disk of the mirror
+  had been given up, or the feature level is too low to record those disks.
 * A node whose own disk has not failed never stops, and in the end the mirror is whole and small.
 """
 
@@ -291,7 +292,7 @@ class Story:
     def _check_restored(self, choice):
         machine = self.machine
         result = set(oracle.on_system_disk(machine) or ())
-        missing = {change for change, count in machine.acknowledged if count} - result
+        missing = {change for change, is_due in machine.acknowledged if is_due} - result
         if not choice.doubts and not (self._is_told and "revert_system" in self.faults):
             assert missing <= self._given_up, "a copy that lacks changes was called current"
         self._given_up |= missing

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cfs.core.mirror import proof
+from cfs.core.mirror import lineage, proof
 from cfs.core.mirror.lineage import NO_LOG, Ending, Mark, Run, Tail, Verdict, judge, judge_rejected
 from cfs.core.mirror.machine import (
     RENEW_S,
@@ -254,10 +254,11 @@ def test_a_copy_is_outdated_if_a_later_frame_leaves_it_out(other, is_outdated):
         ([witness("b", 40)], None, ""),
         ([witness("b", 39)], None, "no other disk"),
         ([witness("x", 45)], None, "no other disk"),
+        ([witness("b", is_marked_current=False)], None, "no other disk"),
+        ([witness("b", is_complete=False)], None, "no other disk"),
         ([witness("b", tail=Tail.UNREADABLE)], None, "the end of b is damaged"),
         ([witness("b"), witness("x", 20, tail=Tail.UNREADABLE)], None, ""),
         ([witness("b", 51)], None, "b has later writes"),
-        ([witness("b", 51, is_complete=False)], None, "b has later writes"),
         ([witness("b"), witness("c", 51, is_complete=False)], None, ""),
         ([witness("b")], (b"x", 100), ""),
         ([witness("b")], (b"x", 101), "cannot be read"),
@@ -268,10 +269,32 @@ def test_a_copy_is_outdated_if_a_later_frame_leaves_it_out(other, is_outdated):
 def test_the_doubts_about_a_copy(others, unreadable, doubt):
     copy = witness("a", copies="abc")
     files = [proof.Unreadable("file", *unreadable)] if unreadable else []
-    doubts = list(proof.doubts(copy, proof.Evidence([copy, *others], files, [], 3)))
+    doubts = list(proof.doubts(copy, proof.Evidence([copy, *others], files, [])))
     assert [doubt in text for text in doubts] == [True] * bool(doubt)
 
 
+def test_a_later_copy_that_is_being_filled_neither_confirms_nor_is_ignored():
+    copy, other = witness("a"), witness("b", 51, is_complete=False)
+    later, unconfirmed = proof.doubts(copy, proof.Evidence([copy, other], [], []))
+    assert "b has later writes" in later
+    assert "no other disk" in unconfirmed
+
+
+@pytest.mark.parametrize(
+    ("generation", "own", "is_created_later", "verdict"),
+    [
+        (3, 2, False, Verdict.NEWER),
+        (2, 2, False, Verdict.NEWER),
+        (1, 0, False, Verdict.NEWER),
+        (1, 2, True, Verdict.UNKNOWN),
+        (0, 0, True, Verdict.NEWER),
+        (0, 0, False, Verdict.UNKNOWN),
+    ],
+)
+def test_the_verdict_on_a_copy_under_another_key(generation, own, is_created_later, verdict):
+    assert lineage.judge_locked(generation, own, is_created_later=is_created_later) is verdict
+
+
 def test_a_lost_disk_is_the_only_doubt_about_a_copy_without_a_partner():
-    doubts = proof.doubts(witness("a"), proof.Evidence([witness("a")], [], ["/b"], 2))
+    doubts = proof.doubts(witness("a"), proof.Evidence([witness("a")], [], ["/b"]))
     assert list(doubts) == ["the lost disk /b may have had later changes"]

@@ -47,7 +47,11 @@ class JournalService:
         leader_of: Callable[[int], ShardLeader],
         belongs: Belongs,
         linked: Callable[[Peer], str | None] = lambda _peer: None,
+        *,
+        require_mirror: Callable[[], None] = lambda: None,
     ) -> None:
+        """`require_mirror` raises Unavailable while no record may be acknowledged."""
+        self._require_mirror = require_mirror
         self._host = host
         self._leader_of = leader_of
         self._belongs = belongs
@@ -91,6 +95,7 @@ class JournalService:
     def _store(
         self, context: Context, record: JournalRecord, _payload: Any
     ) -> RecordKept | Awaitable[RecordKept]:
+        self._require_mirror()
         granted.check(record, context.peer.scope.volume)
         shard, peer = shard_of(Ino(record.journal.ino)), context.peer
         group = self._group(group_of(shard))
@@ -119,7 +124,10 @@ class JournalService:
         if (uri := self._linked(peer)) and self._may_grant(group, peer, record):
             terms = granted.Terms(peer.scope.volume, at_max)
             group.journals.grant(record, peer.name, uri, terms, reply)
-        return reply if self._write(record.journal.ino) else self._once_written(reply)
+        if not self._write(record.journal.ino):
+            return self._once_written(reply)
+        self._require_mirror()  # this very write may have lost the last copy
+        return reply
 
     def _may_grant(self, group: Group, peer: Peer, record: JournalRecord) -> bool:
         """Return whether the admission of a record also holds for its successors.
@@ -147,6 +155,7 @@ class JournalService:
 
     async def _once_written(self, reply: RecordKept) -> RecordKept:
         await self._host.writer.written()
+        self._require_mirror()
         return reply
 
     async def _collect(self, _context: Context, request: Collect, _payload: Any) -> Collected:

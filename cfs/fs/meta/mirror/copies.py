@@ -2,7 +2,7 @@
 
 * Every copy gets the records in one order. A copy that has missed one never gets another.
 * `wait` returns when every remaining copy has synced the record, and knows which were abandoned.
-  It never fails: without any copy the node goes on, and the status says so.
+  It never fails: `keeper` decides whether the node goes on without any copy.
 * Each disk has a thread, and nothing else touches it. No file stays open between two writes, so
   that the disk can be unmounted, and a write to a disk that has been unmounted fails.
 * A file of another size than expected is not written: its disk or the node has gone back in time.
@@ -137,11 +137,13 @@ class Copy:
         self._write(0, self.header.encode(), size=0)
         self.disk.directory.sync()
 
-    def rewrap(self, master_key: bytes, entropy: Entropy) -> None:
+    def rewrap(self, master_key: bytes, generation: int, entropy: Entropy) -> None:
         """Make the copy open with a new master key, and no longer with the old one."""
         header = self.header.rewrapped(self.master_key, master_key, entropy)
+        header = header._replace(generation=generation)
         self._write(0, header.encode(), size=self.size)
-        self.header, self.master_key, self.has_old_key = header, master_key, True
+        self.has_old_key |= master_key != self.master_key
+        self.header, self.master_key = header, master_key
 
     def append(self, make: Callable[..., Frame], entropy: Entropy) -> None:
         """Durably append the frame that `make` returns for a `state_at`."""

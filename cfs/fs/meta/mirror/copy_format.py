@@ -5,11 +5,12 @@ or `.rejected` once the operator has gone on from an earlier state. Integers are
 
     offset  size  header
          0     8  magic       "CFSMIRR" and a newline
-         8     1  version     1
+         8     1  version     1, or 2 with a generation
          9    16  cluster id
         25     8  node id     of the process that writes the copy
         33     8  parent      for a shard process the id of its node, else 0
-        41     8  created     seconds since 1970
+        41     5  created     seconds since 1970
+        46     3  generation  of the master key, from feature level 13 (`history`); else 0
         49    16  copy id     random
         65    61  key         random, wrapped by the master key (`cfs.net.wrapping`)
        126     4  check       CRC-32C of the preceding bytes, big endian; later versions keep it
@@ -22,12 +23,16 @@ or `.rejected` once the operator has gone on from an earlier state. Integers are
 
 A frame is synced before the next is written, so a crash can tear only the last one, and an invalid
 frame before a valid one is damage. Records overwrite whatever they name, so they can be repeated.
+
+From feature level 13, the last copy that leaves a disk is replaced by a *note*: the empty file
+`NODE-NUMBER.moved`. A node that has not recorded that number (`history`) has gone back in time, and
+may not know the disks to which its mirror has moved.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -44,12 +49,16 @@ from cfs.fs.meta.mirror.directory import DIRECTORY, MirrorDirectory, RealMirrorD
 from cfs.net import wrapping
 from cfs.net.ports import Entropy
 
-_FORMAT = Format("a metadata mirror", "nothing is restored", levels=(levels.META_MIRROR,))
+_FORMAT = Format(
+    "a metadata mirror", "nothing is restored", levels=(levels.META_MIRROR, levels.KEY_GENERATIONS)
+)
 VERSION = _FORMAT.version
 CURRENT, OUTDATED, REJECTED = SUFFIXES = ".current", ".outdated", ".rejected"
+MOVED = ".moved"
 _MAGIC = b"CFSMIRR\n"
 _HEADER = struct.Struct("<8sB16sQQQ16s61s")
 HEADER_BYTES = _HEADER.size + CHECK_BYTES
+_CREATED_LIMIT = 1 << 40
 _PREFIX = struct.Struct("<16sI")
 _OFFSET = struct.Struct("<Q")
 _ID_BYTES, _KEY_BYTES, _NONCE_BYTES = 16, 32, 12
@@ -160,6 +169,7 @@ class Header(NamedTuple):
     created_s: int
     copy_id: bytes
     wrapped_key: bytes
+    generation: int = 0
 
     @classmethod
     def new(cls, owner: Owner, master_key: bytes, now_s: int, entropy: Entropy) -> Header:
@@ -174,10 +184,11 @@ class Header(NamedTuple):
         data = file.read(0, HEADER_BYTES)
         if len(data) < HEADER_BYTES or not data.startswith(_MAGIC) or not has_check(data):
             raise Corrupt("its header is damaged")
-        _, version, cluster_id, node_id, parent, *rest = _HEADER.unpack_from(data)
-        if version != _FORMAT.version:
+        _, version, cluster_id, node_id, parent, stamp, copy_id, key = _HEADER.unpack_from(data)
+        if version > _FORMAT.version:
             raise _FORMAT.later(version, str(file.path))
-        return cls(Owner(cluster_id, node_id, parent), *rest)
+        generation, created_s = divmod(stamp, _CREATED_LIMIT)
+        return cls(Owner(cluster_id, node_id, parent), created_s, copy_id, key, generation)
 
     def rewrapped(self, old_key: bytes, new_key: bytes, entropy: Entropy) -> Header:
         """Return the header with its key wrapped by another master key."""
@@ -187,7 +198,10 @@ class Header(NamedTuple):
 
     def encode(self) -> bytes:
         """Return the header's bytes."""
-        return with_check(_HEADER.pack(_MAGIC, VERSION, *self.owner, *self[1:]))
+        version = VERSION if self.generation else 1
+        stamp = self.generation * _CREATED_LIMIT + self.created_s
+        fields = *self.owner, stamp, self.copy_id, self.wrapped_key
+        return with_check(_HEADER.pack(_MAGIC, version, *fields))
 
 
 class Cipher:
@@ -269,6 +283,21 @@ def node_of(name: str) -> int | None:
     """Return the id of the process whose copy has this file name; None for any other file."""
     number = name.partition("-")[0]
     return int(number) if number.isdecimal() and name.endswith(SUFFIXES) else None
+
+
+def note_name(node_id: int, number: int) -> str:
+    """Return the file name of a note."""
+    return f"{node_id}-{number}{MOVED}"
+
+
+def notes_among(names: Iterable[str], node_id: int) -> dict[str, int]:
+    """Return the numbers of a node's notes by file name."""
+    numbers = {name: name.removeprefix(f"{node_id}-").removesuffix(MOVED) for name in names}
+    return {
+        name: int(number)
+        for name, number in numbers.items()
+        if number.isdecimal() and name == note_name(node_id, int(number))
+    }
 
 
 def files_on(disk: Path) -> list[Path]:

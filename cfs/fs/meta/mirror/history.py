@@ -2,10 +2,14 @@
 
 It is `mirror-runs.json` in the node's directory, so it goes back in time together with the node:
 
-    format  1
-    runs    array of [number, [applied index by group, [log segment, offset]]], the oldest first
-    disks   object: the last known path of each data disk, by its id
-    check   see `formats.check_of`
+    format   1
+    runs     array of [number, [applied index by group, [log segment, offset]]], the oldest first
+    disks    object: the last known path of each data disk, by its id
+    key      from level 13: [generation, hash] of the master key; each new key has a higher one
+    holders  from level 13: the ids of the disks that may have a copy which is marked as current
+    former   from level 13: like `disks`, those that left the list unseen, the oldest first
+    moves    from level 13: the numbers of the last notes that replaced a copy (`copy_format`)
+    check    see `formats.check_of`
 
 It is stored from feature level 12. Without it, only the present run is known, and a copy that is
 neither ahead of the node nor provably its own is kept. The disks serve while the storage
@@ -14,6 +18,8 @@ node's own list is missing, as it is after a restore.
 
 from __future__ import annotations
 
+import hashlib
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 
 import msgspec
@@ -26,13 +32,20 @@ from cfs.fs.disk.whole import StateFile
 FILE_NAME = "mirror-runs.json"
 _FORMAT = Format("the runs of a mirrored node", "it is ignored", levels=(levels.MIRROR_RUNS,))
 RUNS_MAX = 100
+MOVES_MAX = 100
+FORMER_MAX = 8
+"""How many disks that have been given up are watched. Each has a thread."""
 
 
-class Contents(msgspec.Struct, frozen=True):
+class Contents(msgspec.Struct, frozen=True, omit_defaults=True):
     """The contents of the file."""
 
-    runs: list[Run] = []
-    disks: dict[str, str] = {}
+    runs: list[Run]
+    disks: dict[str, str]
+    key: tuple[int, str] | None = None
+    holders: tuple[str, ...] = ()
+    former: dict[str, str] = {}
+    moves: tuple[int, ...] = ()
 
 
 class History:
@@ -40,10 +53,39 @@ class History:
 
     def __init__(self, file: StateFile) -> None:
         self._file = file
-        self._saved = Contents()
+        data: bytes | None = b""
         with suppress(OSError):
-            self._saved = decode(file.read())
+            data = file.read()
+        self._saved = decode(data)
+        self._is_lost = data is not None and not self._saved.runs
         self.runs, self.disks = self._saved.runs, self._saved.disks
+        self.holders, self.former = self._saved.holders, self._saved.former
+        self.moves, self._key = self._saved.moves, self._saved.key
+
+    @property
+    def generation(self) -> int:
+        """The generation of the master key; 0 if none is recorded."""
+        return self._key[0] if self._key else 0
+
+    def note_disks(self, listed: Mapping[str, str]) -> None:
+        """Record the present disks. The others become former ones, unless their path is in use."""
+        if self._is_lost:
+            self.holders, self._is_lost = tuple(sorted(listed)), False
+        known = (self.former | self.disks).items()
+        former = [(i, path) for i, path in known if i not in listed and path not in listed.values()]
+        self.disks, self.former = dict(listed), dict(former[-FORMER_MAX:])
+
+    def add_move(self, now_s: int) -> int:
+        """Record the number of a new note, and return it."""
+        number = max(now_s, self.runs[-1].number, *self.moves) + 1
+        self.moves = (*self.moves, number)[-MOVES_MAX:]
+        return number
+
+    def note_key(self, key: bytes, generations: Iterable[int]) -> None:
+        """Record the master key in use. `generations` are those of the copies that it opens."""
+        digest = hashlib.blake2b(key, digest_size=8, person=b"mirror-runs").hexdigest()
+        is_new = self._key is None or self._key[1] != digest
+        self._key = max([self.generation + is_new, *generations]), digest
 
     def as_files(self) -> dict[str, bytes]:
         """Return the file as it was last stored, whatever has happened to it since."""
@@ -57,11 +99,18 @@ class History:
         """Raise the number of the present run."""
         self.runs = [*self.runs[:-1], self.runs[-1]._replace(number=number)]
 
-    def save(self) -> None:
-        """Store the runs and the disks durably if they have changed. Raises OSError."""
-        if (contents := Contents(self.runs, self.disks)) != self._saved:
+    def save(self, level: int) -> None:
+        """Store the contents of a feature level durably if they have changed. Raises OSError."""
+        later = (self.holders, self.former, self.moves) if level >= levels.MIRROR_HOLDERS else ()
+        if (contents := Contents(self.runs, self.disks, self._key, *later)) != self._saved:
             self._file.write(encode(contents))
             self._saved = contents
+
+
+def is_later_move(number: int, runs: Sequence[Run], moves: Sequence[int]) -> bool:
+    """Return whether a history lacks a note's number, although it would remember it."""
+    since = moves[0] if len(moves) == MOVES_MAX else runs[0].number if runs else 0
+    return number > since and number not in moves
 
 
 def encode(contents: Contents) -> bytes:
@@ -75,4 +124,4 @@ def decode(data: bytes | None) -> Contents:
     try:
         return read_json(data or b"", Contents, _FORMAT, FILE_NAME)
     except (levels.Newer, *UNREADABLE):
-        return Contents()
+        return Contents([], {})

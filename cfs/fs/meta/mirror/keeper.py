@@ -3,7 +3,9 @@
 * A start first completes the node's log from a copy that has more of it. It then resumes the copies
   that equal the node's state, before anything is acknowledged, so a restart opens no gap.
 * A new copy is read back and replayed before any of its frames says that it is complete.
+* A disk's last copy leaves a note behind, which stops a node that has gone back to before then.
 * While a newer copy cannot be ruled out, the node serves, but no file data may be deleted.
+* While it has no copy, and a restore would take its last ones for current, changes must wait.
 
 All methods block, and one thread at a time calls them.
 """
@@ -19,6 +21,7 @@ from typing import NamedTuple, Protocol, TypeVar, assert_never
 
 import lmdb
 
+from cfs.core import levels
 from cfs.core.errors import CfsError, Corrupt, Refused, Unavailable
 from cfs.core.kv import ViewableStore
 from cfs.core.mirror import machine, proof
@@ -36,9 +39,12 @@ from cfs.fs.meta.mirror.copy_format import (
     Owner,
     Reader,
     mark,
+    node_of,
+    note_name,
+    notes_among,
 )
 from cfs.fs.meta.mirror.ending import Readable, applied_of
-from cfs.fs.meta.mirror.history import History
+from cfs.fs.meta.mirror.history import History, is_later_move
 from cfs.fs.meta.mirror.replay import Replay
 from cfs.fs.meta.mirror.sources import MirroredLog, MirroredStore, Reverted
 from cfs.fs.meta.mirror.survey import MasterKey, Members, Survey
@@ -92,7 +98,10 @@ class Need(NamedTuple):
 
     wanted: int
     used_bytes: int
-    stores_history: bool
+    level: int
+    """The cluster's feature level."""
+    has_peer: bool = False
+    """Whether another metadata node has all changes too."""
 
 
 class Mirror:
@@ -119,8 +128,10 @@ class Mirror:
         self._owner = owner
         self._entropy = entropy
         self._machine = machine.Machine(home.drives, is_rebuilt=is_rebuilt)
-        self._survey = Survey(owner, self._copies, home.open_disk)
         self._history = History(home.history)
+        self._survey = Survey(owner, self._copies, home.open_disk, self._history)
+        self._is_needed = False
+        """Whether only the mirror protects the node's changes."""
         self._files: NodeFiles | None = None
         self._task: Iterator[None] | None = None
         self._kept: list[Path] = []
@@ -139,6 +150,13 @@ class Mirror:
     def may_be_behind(self) -> bool:
         """Whether a data disk may have later changes than the node. Never blocks."""
         return bool(self._doubt)
+
+    @property
+    def must_wait(self) -> bool:
+        """Whether a change must not be acknowledged, as a restore would miss it. Never blocks."""
+        if not self._is_needed or any(copy.is_complete for copy in self._copies.current):
+            return False
+        return len(self._history.holders) >= proof.QUORUM
 
     def open_log(self, open_log: Callable[[Directory], _T]) -> _T:
         """Open the log, after restoring what its disk has lost or damaged. Raises Corrupt."""
@@ -165,28 +183,40 @@ class Mirror:
         """
         if need.wanted:
             self._look()
+            self._note_key(need)
         groups = self.store.groups()
         earlier = [copy.ending.run for _, copy in self._survey.readable()]
         self._continue_after([*earlier, *(run.number for run in self._history.runs)])
         self._history.begin(Run(self._copies.run, Mark(applied_of(groups), self.log.recovered_end)))
-        if need.wanted and Verdict.NEWER not in self._verdicts().values():
+        if need.wanted and Verdict.NEWER not in self._verdicts(need).values():
             self._save_history(need)
-            self._resume(groups)
+            self._resume(groups, need)
         self._step(need, is_busy=True)
 
     def tend(self, need: Need) -> bool:
         """Take one step, and return whether another should follow at once. Raises MustRestore."""
         self._look()
         self._require_own_state()
-        self._follow_key()
+        self._follow_key(need)
         self._step(need, is_busy=self._task is not None)
-        self._send_files()
+        self.send_files(need)
         if self._task is None:
             return False
         task, self._task = self._task, None
         if advance(task):
             self._task = task
         return True
+
+    def send_files(self, need: Need) -> None:
+        """Make the present small files durable in the copies."""
+        contents = self._home.files()
+        self._follow_key(need)  # `master.next` leaves only the copies that have the new key
+        if contents is not None and self._copies.current:
+            holders = {copy.disk for copy in self._copies.current}
+            files = NodeFiles(contents | self._history.as_files(), self._survey.paths(also=holders))
+            if files != self._files:
+                self._copies.wait(self._copies.send(files))
+                self._files = files
 
     def problems(self, need: Need) -> list[str]:
         """Describe what endangers the metadata or needs the operator."""
@@ -199,7 +229,13 @@ class Mirror:
             problems.append(f"no space is freed, because {self._doubt}")
         if not need.wanted or not self._survey.disks:
             return problems
-        if not self._copies.current and (failed := self._survey.failures()):
+        failed = self._survey.failures()
+        if failed and self.must_wait:
+            problems.append(
+                f"files cannot be changed, because the mirror has no disk ({'; '.join(failed)}): "
+                "mount or replace those disks, or set mirror = false below [meta] in cfs.toml"
+            )
+        elif failed and not self._copies.current:
             problems.append(
                 "the metadata is on one disk only, because no data disk can hold its mirror: "
                 + "; ".join(failed)
@@ -265,7 +301,7 @@ class Mirror:
             self._copies.continue_after(max(runs) + int.from_bytes(self._entropy.random_bytes(2)))
         return is_behind
 
-    def _resume(self, groups: Mapping[bytes, bytes]) -> None:
+    def _resume(self, groups: Mapping[bytes, bytes], need: Need) -> None:
         key = self._home.master_key()
         resumed: dict[Copy, Readable] = {}
         for disk, found in sorted(self._current(groups), key=lambda pair: pair[1].header.created_s):
@@ -273,7 +309,7 @@ class Mirror:
                 continue
             copy = Copy(disk, found.header, key.key)
             try:
-                disk.run(partial(_truncate, copy, found.end))
+                disk.run(partial(_truncate, disk, copy.path, found.end))
             except (CfsError, OSError) as error:
                 disk.fail(error)
                 continue
@@ -284,7 +320,7 @@ class Mirror:
             self._copies.add(copy)
             resumed[copy] = found
         if resumed:
-            self._send_files()
+            self.send_files(need)
             self.store.resend(
                 sorted({k for f in resumed.values() for k, _ in f.last_write.changes})
             )
@@ -295,18 +331,23 @@ class Mirror:
 
     def _look(self) -> None:
         if (listed := self._home.list_disks()) is not None:
-            self._history.disks = dict(listed)
-        self._survey.refresh(self._history.disks, self._home.master_key(), self._home.members())
+            self._history.note_disks(listed)
+        self._survey.refresh(self._home.master_key(), self._home.members())
 
     def _save_history(self, need: Need) -> None:
-        if need.stores_history and (need.wanted or len(self._history.runs) > 1):
+        if need.level >= levels.MIRROR_RUNS and (need.wanted or len(self._history.runs) > 1):
             with suppress(OSError):  # a node with a full disk still needs its mirror
-                self._history.save()
+                self._history.save(need.level)
 
-    def _verdicts(self) -> dict[Path, Verdict]:
+    def _verdicts(self, need: Need) -> dict[Path, Verdict]:
+        runs, moves = self._history.runs, self._history.moves
         return {
-            path: self._survey.verdict(found, self._history.runs, self._applied)
+            path: self._survey.verdict(found, runs, self._applied)
             for path, found in self._survey.found.items()
+        } | {
+            path: Verdict.NEWER
+            for path, (_, number) in self._survey.notes.items()
+            if need.level < levels.MIRROR_HOLDERS or is_later_move(number, runs, moves)
         }
 
     def _applied(self) -> dict[int, int]:
@@ -324,27 +365,27 @@ class Mirror:
                 self._source_damage = str(error)
                 raise MustRestore(self._source_text()) from error
 
-    def _follow_key(self) -> None:
+    def _note_key(self, need: Need) -> tuple[bytes, int]:
+        """Return the master key and its generation."""
+        key = self._home.master_key()
+        if need.level >= levels.KEY_GENERATIONS and not key.is_wrong:
+            opened = (copy.header.generation for _, copy in self._survey.readable())
+            self._history.note_key(key.key, opened)
+        return key.key, self._history.generation
+
+    def _follow_key(self, need: Need) -> None:
         """Let the new master key open the copies at once, since their renewal may take long."""
-        key = self._home.master_key().key
+        key, generation = self._note_key(need)
         for copy in self._copies.current:
-            if copy.master_key != key:
+            if (copy.master_key, copy.header.generation) != (key, generation):
                 try:
-                    copy.disk.run(partial(copy.rewrap, key, self._entropy))
+                    copy.disk.run(partial(copy.rewrap, key, generation, self._entropy))
                 except (CfsError, OSError) as error:
                     self._copies.abandon(copy, error)
                     self._copies.wait(self._copies.send(None))
 
-    def _send_files(self) -> None:
-        if (contents := self._home.files()) is not None and self._copies.current:
-            holders = {copy.disk for copy in self._copies.current}
-            files = NodeFiles(contents | self._history.as_files(), self._survey.paths(also=holders))
-            if files != self._files:
-                self._copies.wait(self._copies.send(files))
-                self._files = files
-
     def _step(self, need: Need, *, is_busy: bool) -> None:
-        verdicts, disks = self._verdicts(), dict(self._survey.states())
+        verdicts, disks = self._verdicts(need), dict(self._survey.states())
         live = {str(copy.path): copy for copy in self._copies.current}
         observed = machine.Observed(
             now_s=self._copies.now_s(),
@@ -357,11 +398,16 @@ class Mirror:
             ),
             is_busy=is_busy,
         )
+        self._is_needed = bool(need.wanted) and not need.has_peer
         self._kept = [path for path, verdict in verdicts.items() if verdict is Verdict.UNKNOWN]
         self._follow_suspects(verdicts)
         self._doubt = self._find_doubt(need)
+        listed = {state.path: disk for disk, state in disks.items() if state.is_listed}
         for effect in self._machine.step(observed):
-            self._apply(effect, live, {d.path: disk for disk, d in disks.items() if d.is_listed})
+            self._apply(effect, live, listed, need)
+        for path, (disk, _) in self._survey.notes.items():
+            if not need.wanted or any(copy.disk is disk for copy in self._sound()):
+                _change(disk, partial(disk.directory.remove, path.name))
         if self._continue_after([copy.ending.run for _, copy in self._survey.readable()]):
             self._history.renumber(self._copies.run)
         self._save_history(need)
@@ -394,22 +440,23 @@ class Mirror:
         return "a kept copy may have later metadata than this node" if self._suspects else ""
 
     def _apply(
-        self, effect: machine.Effect, live: dict[str, Copy], disks: dict[str, DataDisk]
+        self, effect: machine.Effect, live: dict[str, Copy], disks: dict[str, DataDisk], need: Need
     ) -> None:
         match effect:
             case machine.Stop():
-                raise MustRestore(self._stop_text(effect))
+                raise MustRestore(self._stop_text(effect, need))
             case machine.Outdate(path) | machine.Reject(path):
-                found = self._survey.found[Path(path)]
+                disk = (self._survey.found.get(Path(path)) or self._survey.notes[Path(path)])[0]
                 suffix = OUTDATED if isinstance(effect, machine.Outdate) else REJECTED
-                _change(found.disk, partial(mark, found.disk.directory, found.path.name, suffix))
+                _change(disk, partial(mark, disk.directory, Path(path).name, suffix))
             case machine.Delete(path):
-                found = self._survey.found[Path(path)]
-                _change(found.disk, partial(_delete, found.disk, found.path))
+                self._delete(self._survey.found[Path(path)].disk, Path(path), need)
             case machine.Retire(path):
-                self._retire(live[path])
+                self._copies.remove(copy := live[path])
+                self._copies.wait(self._copies.send(None))
+                self._delete(copy.disk, copy.path.with_suffix(OUTDATED), need)
             case machine.Fill(paths):
-                self._task = self._fill([disks[path] for path in paths])
+                self._task = self._fill([disks[path] for path in paths], need)
             case machine.Check(path):
                 self._task = self._prove(live[path])
             case machine.Repair(path):
@@ -417,20 +464,30 @@ class Mirror:
             case _:
                 assert_never(effect)
 
-    def _retire(self, copy: Copy) -> None:
-        self._copies.remove(copy)
-        self._copies.wait(self._copies.send(None))
-        _change(copy.disk, partial(_delete, copy.disk, copy.path.with_suffix(OUTDATED)))
+    def _delete(self, disk: DataDisk, path: Path, need: Need) -> None:
+        """Delete a copy. On a disk without another, the main process turns it into a note."""
+        is_main = node_of(path.name) == self._owner.node_id and not self._owner.parent
+        is_last = not any(copy.disk is disk for copy in self._sound())
+        if is_main and is_last and need.wanted and need.level >= levels.MIRROR_HOLDERS:
+            name = note_name(self._owner.node_id, self._history.add_move(self._copies.now_s()))
+            try:
+                self._history.save(need.level)
+            except OSError:  # the node would not know its own note, so the copy stays for now
+                return
+            self.send_files(need)
+            _change(disk, partial(_replace_with_note, disk, path, name, self._owner.node_id))
+        else:
+            _change(disk, partial(_remove, disk, path))
 
     # --- tasks
 
-    def _fill(self, disks: list[DataDisk]) -> Iterator[None]:
-        if self._home.files() is None:
+    def _fill(self, disks: list[DataDisk], need: Need) -> Iterator[None]:
+        if self._home.master_key().is_wrong or self._home.files() is None:
             raise Unavailable("; ".join(self._home.damage()))
-        targets = tuple(filter(None, map(self._create, disks)))
+        targets = tuple(filter(None, (self._create(disk, need) for disk in disks)))
         self._files = None
         try:
-            self._send_files()
+            self.send_files(need)
             for source in (self.store, self.log):
                 for _ in source.fill(targets):
                     if not any(copy in self._copies.current for copy in targets):
@@ -440,6 +497,7 @@ class Mirror:
             for copy in targets:
                 if (yield from self._prove(copy)):
                     copy.is_filled = True
+                    self._survey.remember(copy)
                     self._copies.wait(self._copies.send(None))
                     self._machine.step(machine.SourceChecked(is_intact=True))
                     LOG.info("mirror_copy_complete", disk=str(copy.disk.path), bytes=copy.size)
@@ -450,9 +508,10 @@ class Mirror:
                 if not copy.is_filled:
                     self._copies.remove(copy)
 
-    def _create(self, disk: DataDisk) -> Copy | None:
-        key = self._home.master_key().key
-        copy = Copy(disk, Header.new(self._owner, key, self._copies.now_s(), self._entropy), key)
+    def _create(self, disk: DataDisk, need: Need) -> Copy | None:
+        key, generation = self._note_key(need)
+        header = Header.new(self._owner, key, self._copies.now_s(), self._entropy)
+        copy = Copy(disk, header._replace(generation=generation), key)
         self._survey.remember(copy)
         try:
             disk.run(copy.create)
@@ -516,24 +575,29 @@ class Mirror:
 
     # --- messages
 
+    @property
+    def _restore_steps(self) -> str:
+        directory = quoted(self._home.path.parents[1] if self._owner.parent else self._home.path)
+        return f"stop all nodes here, move {directory} away and run cfs node restore-meta"
+
     def _source_text(self) -> str:
         action = (
-            "stop the node, move that directory away, and run cfs node restore-meta"
+            self._restore_steps
             if self._sound()
             else "take a metadata backup if that still works, and check the disk"
         )
         return f"the metadata in {self._home.path} is damaged ({self._source_damage}): {action}"
 
-    def _stop_text(self, stop: machine.Stop) -> str:
+    def _stop_text(self, stop: machine.Stop, need: Need) -> str:
         if not stop.is_newer:
             return self._source_text()
-        newer = [path for path, verdict in self._verdicts().items() if verdict is Verdict.NEWER]
+        newer = [path for path, verdict in self._verdicts(need).items() if verdict is Verdict.NEWER]
         found = self._survey.found.get(Path(stop.path))
-        is_locked = found is not None and found.readable is None
+        how = " with the master key that was saved last" * bool(found and found.locked)
+        how += " with all data disks, also those that were added later" * (found is None)
         return (
             f"the metadata mirror in {Path(stop.path).parent} has later changes than "
-            f"{self._home.path}{', or its master.key is damaged' * is_locked}: move that directory "
-            "away and run cfs node restore-meta; to give those changes up, run cfs node "
+            f"this node: {self._restore_steps}{how}; to give those changes up, run cfs node "
             f"discard-mirror {' '.join(map(quoted, newer))}"
         )
 
@@ -570,11 +634,22 @@ def _change(disk: DataDisk, call: Callable[[], None]) -> None:
         disk.fail(error)
 
 
-def _delete(disk: DataDisk, path: Path) -> None:
+def _remove(disk: DataDisk, path: Path) -> None:
     disk.directory.remove(path.name)
     LOG.info("mirror_copy_deleted", copy=str(path))
 
 
-def _truncate(copy: Copy, size: int) -> None:
-    with closing(copy.disk.directory.open(copy.path.name)) as file:
+def _replace_with_note(disk: DataDisk, path: Path, name: str, node_id: int) -> None:
+    """Empty a copy and rename it, which needs no free space, and remove the earlier notes."""
+    earlier = notes_among(disk.directory.names(), node_id)
+    _truncate(disk, path, 0)
+    disk.directory.rename(path.name, name)
+    disk.directory.sync()
+    for note in earlier:
+        disk.directory.remove(note)
+    LOG.info("mirror_copy_deleted", copy=str(path))
+
+
+def _truncate(disk: DataDisk, path: Path, size: int) -> None:
+    with closing(disk.directory.open(path.name)) as file:
         file.truncate(size)

@@ -1,7 +1,9 @@
 """Follows the data disks of a machine, and judges the copies on them that are not being written.
 
 Every disk is looked at in every round, so a copy is judged as soon as its disk is mounted. A file
-is read once, and again when its name or size changes. Nothing is written here.
+is read once, and again when its name or size changes, or the master key that it lacked.
+A disk that leaves the list is watched until it has been seen without a copy, since one that was
+given up for lost may turn up with a newer one. Nothing is written here.
 """
 
 from __future__ import annotations
@@ -24,9 +26,11 @@ from cfs.fs.meta.mirror.copy_format import (
     Owner,
     Reader,
     node_of,
+    notes_among,
 )
 from cfs.fs.meta.mirror.directory import DIRECTORY
 from cfs.fs.meta.mirror.ending import Empty, Locked, Readable, read_ending
+from cfs.fs.meta.mirror.history import History
 
 REMEMBERED_COPIES = 1000
 """How many of the copies that it has written a run recognizes without reading them."""
@@ -37,6 +41,8 @@ class MasterKey(NamedTuple):
 
     key: bytes
     since_s: int
+    is_wrong: bool = False
+    """Whether it is known not to be the cluster's key."""
 
 
 class Members(NamedTuple):
@@ -59,17 +65,27 @@ class Found(NamedTuple):
     """Whether another read would give the same result."""
     is_foreign: bool = False
     """Whether it is known to be the copy of another process."""
+    locked: Header | None = None
+    """Its header, if it needs another master key."""
 
 
 class Survey:
     """The data disks, and the stored copies on them that concern one process."""
 
     def __init__(
-        self, owner: Owner, copies: Copies, open_disk: Callable[[Path, str], DataDisk]
+        self,
+        owner: Owner,
+        copies: Copies,
+        open_disk: Callable[[Path, str], DataDisk],
+        history: History,
     ) -> None:
         self.disks: dict[tuple[str, str], DataDisk] = {}
         """By id and path."""
         self.found: dict[Path, Found] = {}
+        self.notes: dict[Path, tuple[DataDisk, int]] = {}
+        """The disk and the number of each note that has replaced a copy."""
+        self._key = MasterKey(b"", 0)
+        self._history = history
         self._owner = owner
         self._copies = copies
         self._open_disk = open_disk
@@ -80,27 +96,40 @@ class Survey:
         self._written: dict[str, Copy] = {}
         self._children: set[int] = set()
 
-    def refresh(self, listed: Mapping[str, str], key: MasterKey, members: Members) -> None:
-        """Look at all disks. `listed` has their paths by id."""
-        self._listed = sorted(listed.items(), key=lambda item: item[1])
+    def refresh(self, key: MasterKey, members: Members) -> None:
+        """Look at all disks of the history, and update its holders and former disks."""
+        history = self._history
+        self._listed = sorted(history.disks.items(), key=lambda item: item[1])
         self._children.update(members.children)
-        for disk_id, path in self._listed:
+        if key != self._key:
+            self.found = {path: each for path, each in self.found.items() if not each.locked}
+            self._key = key
+        for disk_id, path in (*self._listed, *history.former.items()):
             if (disk_id, path) not in self.disks:
                 self.disks[disk_id, path] = self._open_disk(Path(path), disk_id)
         found: list[Found] = []
+        self.notes = {}
+        filled = [copy for copy in self._copies.current if copy.is_filled]
         for name, disk in list(self.disks.items()):
             on_disk = self._search(disk, key, members)
             found += on_disk
             holds = on_disk or any(copy.disk is disk for copy in self._copies.current)
             if name not in self._listed and not holds:
                 self._devices.pop(disk, None)
-                self._absent.pop(disk, None)
                 self._searched.discard(disk)
-                self.disks.pop(name).close()
+                if self._absent.pop(disk, None) is None or name not in history.former.items():
+                    self.disks.pop(name).close()
         self.found = {each.path: each for each in found}
+        history.former = dict(name for name in history.former.items() if name in self.disks)
+        holders = {disk.disk_id for disk in self._absent}.intersection(history.holders)
+        holders.update(copy.disk.disk_id for copy in filled)
+        holders.update(each.disk.disk_id for each in found if _may_pass_for_current(each))
+        history.holders = tuple(sorted(holders))
 
     def remember(self, copy: Copy) -> None:
-        """Note a copy that this run writes."""
+        """Note a copy that this run writes; again before it becomes complete."""
+        if copy.is_filled:
+            self._history.holders = tuple(sorted({*self._history.holders, copy.disk.disk_id}))
         self._written[copy.path.stem] = copy
         self.found.pop(copy.path, None)
         for stem in list(self._written)[:-REMEMBERED_COPIES]:
@@ -115,6 +144,10 @@ class Survey:
         self, found: Found, runs: Sequence[Run], applied: Callable[[], Mapping[int, int]]
     ) -> Verdict:
         """Judge a file. `applied` returns the node's present indexes."""
+        if (header := found.locked) and found.path.suffix != REJECTED and not self._key.is_wrong:
+            is_later = header.created_s > self._key.since_s
+            own = self._history.generation
+            return lineage.judge_locked(header.generation, own, is_created_later=is_later)
         if found.readable is None:
             return found.verdict
         if found.path.suffix == REJECTED:
@@ -164,6 +197,8 @@ class Survey:
             return []
         self._absent.pop(disk, None)
         self._searched.add(disk)
+        for name, number in notes_among(names, self._owner.node_id).items():
+            self.notes[disk.path / DIRECTORY / name] = disk, number
         live = {copy.path.stem for copy in self._copies.current}
         found = []
         for path in (disk.path / DIRECTORY / name for name in names):
@@ -209,10 +244,13 @@ class Survey:
         except Empty:
             return found._replace(verdict=Verdict.PARTIAL)
         except Locked as error:
-            is_later = header.created_s > key.since_s and found.path.suffix != REJECTED
-            verdict = Verdict.NEWER if is_later else Verdict.UNKNOWN
-            return found._replace(verdict=verdict, reason=str(error))
+            return found._replace(locked=header, reason=str(error))
         except CfsError as error:
             if isinstance(error, Unavailable):  # the disk hangs
                 raise
             return found._replace(reason=str(error))
+
+
+def _may_pass_for_current(found: Found) -> bool:
+    is_whole = found.readable.last.is_complete if found.readable else not found.is_foreign
+    return is_whole and found.path.suffix == CURRENT and found.verdict is not Verdict.PARTIAL

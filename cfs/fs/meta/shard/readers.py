@@ -14,6 +14,11 @@ from cfs.core.errors import FsError
 from cfs.core.meta.operations import OPERATIONS
 
 
+def is_reading(ops: Sequence[object]) -> bool:
+    """Return whether none of the operations makes a change."""
+    return all((row := OPERATIONS.get(type(op))) and row.is_reading(op) for op in ops)
+
+
 def check_reader(ops: Sequence[object]) -> None:
     """Raise EROFS if any operation of a read-only client makes a change."""
     _check(ops, "this client's certificate is read-only")
@@ -26,6 +31,5 @@ def check_secondary(ops: Sequence[object]) -> None:
 
 def _check(ops: Sequence[object], reason: str) -> None:
     for op in ops:
-        row = OPERATIONS.get(type(op))
-        if row is None or not row.is_reading(op):
+        if not is_reading((op,)):
             raise FsError(errno.EROFS, f"{type(op).__name__}: {reason}")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
 import trio
@@ -32,6 +32,7 @@ class Runtime:
     """The root group's replica, secrets, commands and jobs on one metadata node.
 
     `busy` and `busy_at` say whether clients wait at any storage node, or at a given one.
+    `mirror_files` makes the files of the node's directory durable in its mirror.
     """
 
     def __init__(
@@ -49,8 +50,10 @@ class Runtime:
         workers: Workers,
         busy: Callable[[], bool],
         busy_at: Callable[[int], bool],
+        mirror_files: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self.node_directory = node_directory
+        self.mirror_files = mirror_files
         self.member = member
         self.host = host
         self.view = view

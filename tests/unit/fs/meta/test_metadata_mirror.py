@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from cfs.cli.commands.cluster import create
 from cfs.core import levels
 from cfs.core.errors import Corrupt, NoSpace, NotFound, Refused
-from cfs.core.formats import check_of
+from cfs.core.formats import check_of, with_check
 from cfs.core.levels import Newer
 from cfs.core.mirror import machine as decisions
 from cfs.core.mirror.lineage import Mark, Run
@@ -49,7 +49,7 @@ from cfs.net.system import SystemClock, SystemEntropy
 
 SECRET = b"the salaries of 2027"
 CONFIG = Config(voters=(1,))
-NEED = Need(wanted=2, used_bytes=1 << 30, stores_history=True)
+NEED = Need(wanted=2, used_bytes=1 << 30, level=levels.newest())
 ZEROES = type("Zeroes", (), {"random_bytes": staticmethod(bytes)})()
 
 
@@ -304,6 +304,8 @@ def test_writes_go_on_without_a_hung_disk(machine, monkeypatch):
         released.set()
     machine.settle()
     assert machine.suffixes()["a"] == [".outdated"]
+    machine.assert_restorable(accept_loss=True)
+    machine.tend()
     machine.assert_restorable()
 
 
@@ -408,11 +410,12 @@ def test_a_node_whose_last_group_was_removed_resumes_its_mirror(machine):
 
 def test_a_copy_that_missed_a_run_is_not_resumed(machine):
     machine.stop()
-    listed, machine.listed = machine.listed, {}
+    away = [disk.rename(disk.with_suffix(".away")) for disk in machine.disks]
     machine.start()
     machine.write()
     machine.stop()
-    machine.listed = listed
+    for disk in away:
+        disk.rename(disk.with_suffix(""))
     machine.start()
     machine.settle()
     assert machine.mirror.complete == []
@@ -480,6 +483,31 @@ def test_a_changed_small_file_is_mirrored(machine):
     machine.restore()
     assert "a remark" in (machine.restored / "cfs.toml").read_text()
     assert not (machine.restored / "genesis").exists()
+
+
+def test_the_old_master_key_restores_the_next_one_until_it_is_replaced(machine):
+    restored, old, new = NodeDirectory(machine.restored), machine.home.master_key(), bytes(32)
+    machine.home.write_next_master_key(new)
+    machine.mirror.send_files(NEED)
+    assert "was being replaced" in machine.restore(key=old).warnings[0]
+    assert restored.next_master_key() == new
+    machine.home.promote_master_key(new)
+    machine.mirror.send_files(NEED)
+    with pytest.raises(Refused, match="does not open"):
+        machine.restore(key=old)
+    assert machine.restore(key=new).warnings == []
+    assert restored.session_key() == machine.home.session_key()
+
+
+def test_the_session_key_may_gain_a_checksum_but_not_change(machine):
+    (machine.directory / "session.key").write_bytes(bytes(32))
+    machine.tend()
+    machine.home.save_map(machine.home.load_map())
+    machine.tend()
+    assert machine.mirror.problems(NEED) == []
+    machine.home.write_session_key(b"x" * 32)
+    machine.tend()
+    assert "session.key is damaged" in machine.mirror.problems(NEED)[0]
 
 
 @pytest.mark.parametrize("damage", ["flipped", "removed", "replaced"])
@@ -573,10 +601,16 @@ def test_golden_bytes_and_a_later_version(tmp_path, monkeypatch):
         "000000000000000000000000000000002d0000000000000000000000000000005835413f4ef1af6f6e8dc141"
         "b9723c6f76e8e4ee49354abe801023a2c6add3d00a"
     )
-    monkeypatch.setattr(copy_format, "VERSION", 2)
+    counted = header._replace(generation=0x010203)
+    assert counted.encode() == with_check(
+        b"CFSMIRR\n\2" + header.encode()[9:46] + b"\3\2\1" + header.encode()[49:-4]
+    )
     directory = RealMirrorDirectory(tmp_path)
     with closing(directory.open("1-a.current", create=True)) as file:
-        file.append([header.encode()])
+        file.append([counted.encode()])
+        assert Header.read(Reader(directory, "1-a.current")) == counted
+        monkeypatch.setattr(copy_format, "VERSION", 3)
+        file.write_at(0, [counted.encode()])
     with pytest.raises(Newer):
         Header.read(Reader(directory, "1-a.current"))
     flip(files_on(tmp_path)[0], 8)
@@ -592,10 +626,14 @@ def test_the_runs_have_golden_bytes_and_are_ignored_if_damaged_or_later():
         b'"disks":{"id":"/a"},"check":800268844}\n'
     )
     assert history.decode(data) == runs
+    counted = replace(runs, key=(2, "ab"), holders=("id",), former={"f": "/b"}, moves=(9,))
+    added = b'"key":[2,"ab"],"holders":["id"],"former":{"f":"/b"},"moves":[9],"check":'
+    assert added in history.encode(counted)
+    assert history.decode(history.encode(counted)) == counted
     later = {"format": 2, "runs": []}
     for other in (
         None,
         data.replace(b"7", b"6", 1),
         json.dumps(later | {"check": check_of(later)}).encode(),
     ):
-        assert history.decode(other) == history.Contents()
+        assert history.decode(other) == history.Contents([], {})

@@ -3,11 +3,12 @@
 import errno
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from cfs.core import levels
-from cfs.core.errors import Corrupt, NotFound, Refused
+from cfs.core.errors import Corrupt, NotFound, Refused, Unavailable
 from cfs.core.mirror import machine as decisions
 from cfs.core.mirror.machine import RENEW_S, RETRY_S, Device
 from cfs.fs.meta.log.wal import LogFailed, Wal
@@ -15,7 +16,7 @@ from cfs.fs.meta.log.wal_format import Kind, Record
 from cfs.fs.meta.mirror import history, replay
 from cfs.fs.meta.mirror.copy_format import HEADER_BYTES
 from cfs.fs.meta.mirror.keeper import MustRestore
-from cfs.fs.meta.mirror.survey import Members
+from cfs.fs.meta.mirror.survey import MasterKey, Members
 from cfs.fs.meta.state.group_record import meta_key
 from tests.sim.mirror import oracle
 from tests.sim.mirror.machine import GROUP, SLOT, Machine, _position
@@ -123,7 +124,7 @@ def test_no_copy_is_created_on_another_disk_at_the_same_path():
     machine = mirrored()
     disk = machine.mirror._copies.current[0].disk
     disk.disk_id = "former"
-    assert machine.mirror._create(disk) is None
+    assert machine.mirror._create(disk, machine.need) is None
     assert machine.copies() == TWO_COPIES
 
 
@@ -298,6 +299,7 @@ def test_the_old_copy_of_a_returning_disk_goes_without_a_word(restarts):
     assert_whole(machine)
 
 
+@pytest.mark.old_level
 def test_without_its_runs_a_node_keeps_and_reports_an_old_copy():
     machine = mirrored(level=OLD)
     mount(machine, "a", is_mounted=False)
@@ -410,15 +412,220 @@ def test_a_copy_that_is_newer_only_in_its_log_stops_the_node():
         machine.tend()
 
 
-def test_a_copy_under_a_later_master_key_stops_the_node():
-    machine = mirrored()
+def moved(level=None):
+    """Return a machine whose mirror has moved to added disks, and a snapshot from before."""
+    machine = Machine(1, "abcd", level)
+    machine.listed = {name: machine.listed[name] for name in "ab"}
+    machine.restart()
+    machine.work()
+    machine.tend()
+    snapshot = machine.snapshot()
+    machine.level = levels.newest()
+    machine.list_all()
+    mount(machine, "ab", is_mounted=False)
+    machine.restart()
+    machine.tend()
+    mount(machine, "ab")
+    machine.work()
+    assert_whole(machine)
+    assert machine.copies() == {"a": [], "b": [], "c": [".current"], "d": [".current"]}
+    return machine, snapshot
+
+
+@BOTH_LEVELS
+@pytest.mark.parametrize("remedy", ["restore", "discard"])
+def test_a_node_stops_if_its_mirror_has_moved_to_disks_that_it_does_not_know(level, remedy):
+    machine, snapshot = moved(level)
+    machine.revert(snapshot)
+    machine.level = level
+    with pytest.raises(MustRestore, match=r"added later.*discard-mirror /srv/a/\S+ /srv/b/\S+$"):
+        machine.start()
+    if remedy == "restore":
+        machine.level = levels.newest()
+        assert_restores(machine)
+    else:
+        for name in "ab":
+            machine.disks[name].remove(*machine.disks[name].names())
+    machine.start()
+    machine.tend()
+
+
+@pytest.mark.parametrize("record", ["kept", "damaged", "full"])
+def test_a_node_does_not_stop_for_its_own_notes(record, monkeypatch):
+    monkeypatch.setattr(history, "MOVES_MAX", 1 if record == "full" else 100)
+    machine, _ = moved()
+    if record == "damaged":
+        machine.history.write(b"damaged")
+    machine.now_s += 5
+    machine.restart()
+    assert_whole(machine)
+    assert [name[-6:] for name in machine.disks["a"].names()] == [".moved"]
+    machine.wanted = 0
+    machine.tend()
+    assert not any(disk.names() for disk in machine.disks.values())
+
+
+def test_a_restore_learns_from_a_note_that_a_disk_which_went_back_in_time_is_outdated():
+    machine = mirrored("ab")
+    machine.disks["a"].write_whole(f"1-{machine.now_s + 100}.moved", b"")
+    with pytest.raises(Refused, match="has gone on with other disks"):
+        machine.choose()
+    machine.restore(accept_loss=True)
+    machine.start()
+    machine.list_all()
+    assert_whole(machine)
+
+
+def reverted_over_a_key_change(level=None, *, keeps_times=False, is_renewed=True):
+    machine = mirrored(level=level)
     snapshot = machine.snapshot()
     machine.replace_key()
-    machine.tend()
-    machine.revert(snapshot)
-    with pytest.raises(MustRestore, match=r"or its master\.key is damaged"):
+    machine.tend() if is_renewed else machine.mirror.send_files(machine.need)
+    machine.work()
+    machine.now_s += 5
+    key = snapshot.key if keeps_times else snapshot.key._replace(since_s=machine.now_s)
+    machine.revert(snapshot._replace(key=key))
+    return machine
+
+
+@pytest.mark.parametrize(
+    ("level", "keeps_times", "is_renewed"),
+    [(OLD, True, True), (None, True, True), (None, False, True), (None, False, False)],
+)
+def test_a_copy_under_a_later_master_key_stops_the_node(level, keeps_times, is_renewed):
+    machine = reverted_over_a_key_change(level, keeps_times=keeps_times, is_renewed=is_renewed)
+    with pytest.raises(MustRestore, match="with the master key that was saved last"):
         machine.start()
     assert_restores(machine)
+
+
+@pytest.mark.parametrize("has_record", [True, False])
+def test_a_copy_under_an_earlier_master_key_never_stops_the_node(has_record):
+    machine = mirrored()
+    mount(machine, "a", is_mounted=False)
+    machine.now_s -= 1000
+    machine.replace_key()
+    machine.tend()
+    if not has_record:
+        machine.history.write(b"damaged")
+    mount(machine, "a")
+    machine.restart()
+    machine.tend()
+    assert "is kept, because it needs another master key" in machine.problems()[0]
+
+
+def test_the_copies_get_a_generation_when_the_feature_level_is_raised():
+    machine = mirrored(level=levels.KEY_GENERATIONS - 1)
+    names = set(files_of(machine))
+    assert {data[8] for data in files_of(machine).values()} == {1}
+    assert b'"key"' not in machine.history.read()
+    assert b'"holders"' not in machine.history.read()
+    machine.level = levels.KEY_GENERATIONS
+    machine.tend()
+    assert {name: data[8] for name, data in files_of(machine).items()} == dict.fromkeys(names, 2)
+    assert_restores(machine)
+
+
+def test_a_restore_with_an_earlier_key_gives_up_the_copies_under_the_later_one():
+    machine = mirrored("abcd")
+    mount(machine, "ab", is_mounted=False)
+    machine.now_s -= 1000
+    machine.replace_key()
+    machine.tend()
+    mount(machine, "ab")
+    with pytest.raises(Refused, match="this master key does not open"):
+        machine.choose(key=machine.saved_keys[0])
+    assert machine.restore(key=machine.saved_keys[0], accept_loss=True).doubts
+    machine.start()
+    assert machine.copies()["c"] == [".rejected"]
+
+
+def test_a_wrong_master_key_makes_no_copy_and_the_right_one_finds_the_old_ones():
+    machine = mirrored()
+    right, files = machine.key, files_of(machine)
+    machine.key = MasterKey(bytes(32), 0, is_wrong=True)
+    machine.restart()
+    with pytest.raises(Unavailable):
+        machine.tend()
+    assert files_of(machine) == files
+    machine.key = right
+    assert_whole(machine)
+
+
+# --- without any copy
+
+
+@pytest.mark.parametrize("remedy", ["mount", "another disk", "give up", "no mirror"])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_changes_wait_while_a_restore_would_miss_them_unknowingly(restarts, remedy):
+    machine = mirrored()
+    changes = changes_of(machine)
+    mount(machine, "abc", is_mounted=False)
+    if restarts:
+        machine.restart()
+    for _ in range(2):
+        machine.work()
+        machine.tend()
+    assert changes_of(machine) == changes
+    assert "files cannot be changed, because the mirror has no disk" in machine.problems()[-1]
+    if remedy == "give up":
+        del machine.listed["a"]
+    elif remedy == "no mirror":
+        machine.wanted = 0
+    else:
+        mount(machine, "a" if remedy == "mount" else "c")
+    machine.tend()
+    assert not machine.mirror.must_wait
+
+
+def test_changes_wait_for_copies_on_disks_that_have_turned_read_only(monkeypatch):
+    machine = mirrored("ab")
+    for disk in machine.disks.values():
+        for call in ("rename", "sync"):
+            monkeypatch.setattr(disk, call, Mock(side_effect=OSError(errno.EROFS, "read-only")))
+        disk.fail_sync()
+    machine.write()
+    machine.tend()
+    assert machine.mirror.must_wait
+
+
+@pytest.mark.parametrize("cause", ["marked", "one by one", "one marked"])
+def test_changes_go_on_without_a_copy_if_a_restore_can_tell(cause):
+    machine = mirrored("ab")
+    machine.disks["a"].fail_sync()
+    if cause == "one by one":
+        machine.write()
+    if cause == "marked":
+        machine.disks["b"].fail_sync()
+    else:
+        mount(machine, "b", is_mounted=False)
+    machine.write()
+    machine.tend()
+    assert (machine.mirror.complete, machine.mirror.must_wait) == ([], False)
+    machine.write()
+    mount(machine, "b")
+    with pytest.raises(Refused, match="may be missing"):
+        machine.choose()
+
+
+def test_changes_do_not_wait_for_a_first_copy_or_for_disks_that_never_had_one():
+    machine = Machine(1, "abcd")
+    mount(machine, "cd", is_mounted=False)
+    machine.restart()
+    while machine.mirror.tend(machine.need):
+        assert not machine.mirror.must_wait
+    assert len(machine.mirror.complete) == 2
+
+
+def test_changes_do_not_wait_on_a_node_with_a_peer():
+    machine = mirrored()
+    mount(machine, "abc", is_mounted=False)
+    machine.write()
+    machine.mirror.tend(machine.need._replace(has_peer=True))
+    assert not machine.mirror.must_wait
+
+
+# --- holding the collector
 
 
 @BOTH_LEVELS
@@ -482,13 +689,9 @@ def test_nothing_is_collected_while_the_only_disk_that_can_hold_a_copy_is_away()
     assert not machine.mirror.may_be_behind
 
 
+@pytest.mark.old_level
 def test_nothing_is_collected_until_a_copy_that_cannot_be_judged_is_discarded():
-    machine = mirrored()
-    snapshot = machine.snapshot()
-    machine.replace_key()
-    machine.tend()
-    machine.now_s += 5
-    machine.revert(snapshot._replace(key=snapshot.key._replace(since_s=machine.now_s)))
+    machine = reverted_over_a_key_change(levels.KEY_GENERATIONS - 1)
     *others, (last_disk, last_name) = files_of(machine)
     machine.start()
     assert machine.mirror.may_be_behind
@@ -752,8 +955,11 @@ def test_a_partner_that_went_back_in_time_confirms_nothing():
         machine.choose()
 
 
-def test_the_only_data_disk_confirms_itself():
-    assert_restores(mirrored("a"))
+def test_the_only_data_disk_cannot_prove_that_the_node_has_not_gone_on_without_it():
+    machine = mirrored("a")
+    with pytest.raises(Refused, match="no other disk has a copy that confirms"):
+        machine.choose()
+    assert_restores(machine, accept_loss=True)
 
 
 @pytest.mark.parametrize(
@@ -796,7 +1002,8 @@ def test_damaged_copies_restore_nothing():
         machine.choose(accept_loss=True)
 
 
-def test_a_disk_with_later_changes_stops_a_node_that_was_restored_without_it():
+@pytest.mark.parametrize("is_listed_again", [True, False])
+def test_a_disk_with_later_changes_stops_a_node_that_was_restored_without_it(is_listed_again):
     machine = mirrored()
     mount(machine, "a", is_mounted=False)
     machine.work()
@@ -805,12 +1012,32 @@ def test_a_disk_with_later_changes_stops_a_node_that_was_restored_without_it():
     mount(machine, "a")
     machine.restore("a", lost="bc", accept_loss=True)
     mount(machine, "bc", is_mounted=False)
-    machine.start()
+    machine.listed = {"a": "/srv/a"}
+    for _ in range(2):
+        machine.restart()
+        machine.tend()
+    assert machine.problems() == []
     mount(machine, "bc")
-    machine.list_all()
+    if is_listed_again:
+        machine.list_all()
     with pytest.raises(MustRestore):
         machine.tend()
     assert_restores(machine, accept_loss=True)
+
+
+def test_a_disk_that_was_given_up_is_watched_until_its_old_copy_has_gone(monkeypatch):
+    monkeypatch.setattr(history, "FORMER_MAX", 2)
+    machine = mirrored("abcde")
+    mount(machine, "ade", is_mounted=False)
+    machine.work()
+    for name in "dea":
+        del machine.listed[name]
+        machine.tend()
+    assert list(history.decode(machine.history.read()).former) == ["e", "a"]
+    mount(machine, "a")
+    assert_whole(machine)
+    assert list(history.decode(machine.history.read()).former) == ["e"]
+    assert len(machine.mirror._survey.disks) == 3
 
 
 @BOTH_LEVELS

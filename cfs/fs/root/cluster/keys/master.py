@@ -3,7 +3,8 @@
 A metadata node stores the current key (`master.key`) and, during a rotation, the next key
 (`master.next`). Either can unwrap the root group's secrets.
 
-1. The root leader creates the next key, and every running metadata node stores it durably.
+1. The root leader creates the next key, and every running metadata node stores it durably, also
+   in its mirror.
 2. The root group's secrets are rewrapped, starting with the CA key.
 3. Once the next key has unwrapped every secret for `SETTLE_S`, each node deletes the old key.
 
@@ -15,7 +16,7 @@ finds that it cannot unwrap the secrets, and fetches the key from its peers.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 import trio
@@ -80,6 +81,7 @@ class MasterKey:
         calls: Calls,
         entropy: Entropy,
         threads: Threads,
+        mirror_files: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self._node_directory = node_directory
         self._me = node_id
@@ -89,6 +91,7 @@ class MasterKey:
         self._calls = calls
         self._entropy = entropy
         self._threads = threads
+        self._mirror_files = mirror_files
         self._writing = trio.Lock()
         self._checked: Mapping[str, bytes] | None = None
         self._checked_at = 0
@@ -200,6 +203,8 @@ class MasterKey:
                 if any(vault.unwrapping_key(n, b) == vault.next_key for n, b in secrets.items()):
                     raise Unavailable("a master key rotation is already in progress")
             await self._threads.run(self._node_directory.write_next_master_key, key)
+            if self._mirror_files is not None:
+                await self._mirror_files()
             vault.next_key = key
             self._checked = None
 
