@@ -41,6 +41,7 @@ EXAMPLE = re.compile(r"^( {4,})\$ (.*)\n((?:\1(?!\$ ).*\n)*)", re.MULTILINE)
 BUCKETS = ("bucket", "home", "locked", "paused", "photos")
 CLOSE = {"Connection": "close"}
 KMS_KEY = "key:" + "A" * 43 + "="
+SCANNER = {"MINIO_SCANNER_SPEED": "fastest"}
 LATER = dt.datetime.now(dt.UTC).replace(microsecond=0) + dt.timedelta(days=30)
 
 
@@ -93,7 +94,7 @@ def move(cluster, tmp_path_factory):
     if not MINIO.with_name("mc").exists():
         pytest.skip("mc is missing: run make minio")
     home = tmp_path_factory.mktemp("minio")
-    with minio(home / "server", MINIO_KMS_SECRET_KEY=KMS_KEY) as service:
+    with minio(home / "server", MINIO_KMS_SECRET_KEY=KMS_KEY, **SCANNER) as service:
         url = json.loads((cluster.state / "admin" / "s3-key.json").read_text())["address"]
         environment = {
             "PATH": f"{Path(sys.executable).parent}:{os.defpath}",
@@ -113,14 +114,28 @@ def move(cluster, tmp_path_factory):
                 ["sh", "-c", command], cwd=home, env=environment, capture_output=True, text=True,
                 timeout=300, check=False,
             )  # fmt: skip
-            assert done.returncode == exit_code, f"{command}\n{done.stdout}{done.stderr}"
+            assert exit_code in {None, done.returncode}, f"{command}\n{done.stdout}{done.stderr}"
             return done.stdout + done.stderr
 
         (home / "password.txt").write_text(f"{service.secret}\n")
         old, new = (client(at, service.key_id, service.secret) for at in (service.endpoint, url))
         fill(old)
         add_users(shell, home)
-        yield SimpleNamespace(old=old, new=new, shell=shell, urls=(service.endpoint, url))
+        yield SimpleNamespace(
+            old=old, new=new, shell=shell, urls=(service.endpoint, url), environment=environment
+        )
+
+
+def wait_for_count(move):
+    """Wait until MinIO's scanner has visited every folder, which takes it 16 scans."""
+    seen = set()
+    with closing(source.Source(move.urls[0], Service.key_id, Service.secret)) as minio_client:
+
+        def has_counted():
+            seen.add(json.loads(minio_client.admin("datausageinfo"))["lastUpdate"])
+            return len(seen) > 18
+
+        until(has_counted, seconds=300, what="MinIO's count")
 
 
 def fill(s3):
@@ -145,7 +160,7 @@ def fill(s3):
         **described,
     )
     put("photos", "cat.jpg", b"third", ChecksumAlgorithm="SHA256", ContentEncoding="br")
-    for key in ("gone", "back", "a", "a/b", "folder/", "é +%&?#.txt", "private/x", "undone"):
+    for key in ("gone", "back", "a", "b/c", "folder/", "é +%&?#.txt", "private/x", "undone"):
         put("photos", key, b"" if key.endswith("/") else key.encode())
     for key in ("gone", "back", "undone"):
         s3.delete_object(Bucket="photos", Key=key)
@@ -299,9 +314,11 @@ def test_the_page_leads_to_an_equal_copy(move):
         else:
             assert not printed
 
+    wait_for_count(move)
     step()
     assert_same(move.old, move.new)
     change(move.old)
+    wait_for_count(move)
     step()
     assert_same(move.old, move.new)
     while examples:
@@ -413,6 +430,79 @@ def test_objects_that_minio_stops_listing_keep_their_copies(move):
     kept = [key for key in keys if outcome(move.new.head_object, **bucket, Key=key) != 404]
     assert kept == ["a/current", "a/marked"]
     assert printed.count("MinIO has it but does not list it") == 2
+
+
+def write_randomly(s3, bucket, rng, written, count):
+    """Store and delete objects, and record each key's (version id, bytes or None), oldest first."""
+    for _ in range(count):
+        folder = rng.choice(("", "d/", "d/e/", "é +%/", f"own{rng.randrange(40)}/"))
+        target = {"Bucket": bucket, "Key": f"{folder}f{rng.randrange(12)}"}
+        versions, draw = written.setdefault(target["Key"], []), rng.random()
+        if versions and draw < 0.15:
+            s3.delete_object(**target, VersionId=versions.pop(rng.randrange(len(versions)))[0])
+        elif versions and versions[-1][1] is not None and draw < 0.3:
+            versions.append((s3.delete_object(**target)["VersionId"], None))
+        else:
+            data = rng.randbytes(rng.choice((0, 10, 5000, 200_000)))
+            versions.append((s3.put_object(**target, Body=data)["VersionId"], data))
+
+
+def assert_as_written(s3, directory, written):
+    """Compare a bucket's versions, and the files of its directory, with the record of writes."""
+    for key, versions in written.items():
+        for version, data in versions:
+            got = outcome(s3.get_object, Bucket=directory.name, Key=key, VersionId=version)
+            assert (got if data is None else got["Body"].read()) == (405 if data is None else data)
+    assert len(history(s3, directory.name)) == sum(map(len, written.values()))
+    current = {
+        key: each[-1][1] for key, each in written.items() if each and each[-1][1] is not None
+    }
+    paths = {str(path.relative_to(directory)): path for path in directory.rglob("*")}
+    assert {name: path.read_bytes() for name, path in paths.items() if path.is_file()} == current
+    assert all(any(key.startswith(name) for key in written if written[key]) for name in paths)
+
+
+def test_killed_passes_lead_to_what_was_written_and_a_removed_bucket_goes(move, cluster):
+    command = "cfs s3 import http://minio:9000 --root-user admin --delete <password.txt"
+    old, rng, written, copy = move.old, random.Random(3), {}, cluster.mount / "written"
+    old.create_bucket(Bucket="written")
+    old.put_bucket_versioning(Bucket="written", VersioningConfiguration={"Status": "Enabled"})
+    public = allow("GetObject", "written/*", Principal={"AWS": ["*"]})
+    old.put_bucket_policy(Bucket="written", Policy=document([public]))
+    write_randomly(old, "written", rng, written, 400)
+    words = (
+        "cfs",
+        "s3",
+        "import",
+        move.urls[0],
+        "--root-user",
+        Service.key_id,
+        "--bucket",
+        "written",
+    )
+    with subprocess.Popen(words, env=move.environment, stdin=subprocess.PIPE) as first:
+        first.stdin.write(f"{Service.secret}\n".encode())
+        first.stdin.close()
+        until(lambda: any(copy.glob("d/f*")), seconds=120, what="the first copies")
+        first.kill()
+    assert first.returncode == -signal.SIGKILL
+    write_randomly(old, "written", rng, written, 150)
+    wait_for_count(move)
+    move.shell(f"{command} --bucket written")
+    assert_as_written(move.new, copy, written)
+
+    for key in ("upper", "upper/hidden"):
+        old.put_object(Bucket="written", Key=key, Body=b"x")
+    wait_for_count(move)
+    assert "failed: bucket written: MinIO lists" in move.shell(f"{command} --bucket written", 1)
+
+    assert http_request(f"{move.urls[1]}/written/upper")[0] == 200
+    move.shell("mc rb --force setup/written")
+    assert "the removal of bucket written" in move.shell(command, None)  # other buckets may fail
+    assert http_request(f"{move.urls[1]}/written/upper")[0] == 403
+    assert (copy / "upper").read_bytes() == b"x"
+    move.shell(f"{command} --bucket written")
+    assert not copy.exists()
 
 
 def test_health_checks_notice_a_dead_storage_node(move, cluster):

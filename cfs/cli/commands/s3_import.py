@@ -54,8 +54,10 @@ def import_minio(
 
     Users keep their keys and their rights, and objects their versions, times, metadata, tags and
     locks. MinIO's root user acts as --user. MinIO is only read. Repeat the command to copy what has
-    changed since; each pass also replaces the settings and policies of its buckets. It lists what
-    CFS cannot take over, and fails if it could not copy a key, a bucket or an object.
+    changed since; each pass also replaces the settings and policies of its buckets. The copy of
+    a bucket that MinIO has removed is closed, and deleted only with --delete and --bucket. The
+    command lists what CFS cannot take over, and fails if it could not copy a key, a bucket or an
+    object, or if MinIO has counted more objects than it lists.
     """
     from cfs.fs.gateway.s3.minio import identities  # noqa: PLC0415 - slow import
     from cfs.fs.gateway.s3.minio.source import Source  # noqa: PLC0415 - slow import
@@ -72,12 +74,16 @@ def import_minio(
         raise ConfigurationError(f"{ca} holds no certificate; give a PEM file with --ca")
     with closing(Source(url, root_user, read_secret_key(secret_file), certificate)) as source:
         deployment = identities.read_deployment(source, tally.omit)
-        names = _buckets(directory, source, bucket or [], volume, tally)
+        present, wanted = source.buckets(), bucket or []
+        removed = [name for name in wanted if name not in present]
+        if removed and not delete:
+            raise NotFound(f"{source.url} has no bucket {removed[0]}; check --bucket")
+        names = _unmapped(directory, wanted or present, volume, tally)
         uids = _import_keys(directory, deployment, owner, volume, tally)
         with Meter("import", unit="bytes", as_json=as_json) as meter:
             tally.advance = meter.advance
             job = _Pass(directory, source, deployment, uids, owner, volume, tally, delete)
-            run_once(job.copy, names)
+            run_once(job.copy, names, present, not wanted)
     warn_about_gateways(directory, "s3", "" if volume == DEFAULT_NAME else volume)
     counts = tally.counts
     report("imported", _summary(counts), as_json=as_json, **dataclasses.asdict(counts))
@@ -95,14 +101,9 @@ def _check_cluster(directory: Path, volume: str) -> None:
         call_admin(directory, admin.VolumeList(name=check_name(volume)))  # names an unknown one
 
 
-def _buckets(
-    directory: Path, source: Source, wanted: list[str], volume: str, tally: Tally
-) -> list[str]:
-    """Return the buckets to copy. Raises NotFound."""
-    names = source.buckets()
-    if unknown := [name for name in wanted if name not in names]:
-        raise NotFound(f"{source.url} has no bucket {unknown[0]}; check --bucket")
-    names = [name for name in names if name in wanted or not wanted]
+def _unmapped(directory: Path, wanted: list[str], volume: str, tally: Tally) -> list[str]:
+    """Return those buckets for which the cluster has no definition of its own."""
+    names = sorted(set(wanted))
     for row in call_admin(directory, admin.S3BucketList()).buckets:
         if row.volume == volume and row.name in names and (row.path or row.public):
             names.remove(row.name)
@@ -167,9 +168,10 @@ class _Pass:
     tally: Tally
     delete: bool
 
-    async def copy(self, names: list[str]) -> None:
+    async def copy(self, names: list[str], present: list[str], is_whole: bool) -> None:  # noqa: FBT001
         from cfs.fs.gateway.s3.minio.buckets import BucketImport  # noqa: PLC0415 - slow import
         from cfs.fs.gateway.s3.minio.objects import Copier  # noqa: PLC0415 - slow import
+        from cfs.fs.gateway.s3.minio.removed import RemovedBuckets  # noqa: PLC0415 - slow import
         from cfs.fs.gateway.s3.objects.tree import Principal  # noqa: PLC0415 - slow import
         from cfs.fs.node.client_node import open_files  # noqa: PLC0415 - slow import
         from cfs.net.system import SystemEntropy, TrioThreads  # noqa: PLC0415 - slow import
@@ -187,8 +189,11 @@ class _Pass:
             root = (await files.walk(path_of(self.volume))).ino
             owner = Principal(self.owner["uid"], self.owner["gid"], None)
             buckets = BucketImport(copier, self.deployment, self.uids, root, owner)
+            removed = RemovedBuckets(copier, self.deployment.id, root)
+            if is_whole:
+                await removed.close_all(present)
             for name in names:
-                await buckets.run(name)
+                await (buckets.run if name in present else removed.delete)(name)
 
 
 def _summary(counts: Counts) -> str:

@@ -5,5 +5,6 @@ identities  MinIO's users and service accounts, and the access keys that they be
 policies    translates MinIO's policies into one policy for each bucket
 buckets     creates the buckets, and gives them MinIO's settings
 objects     copies the versions of a bucket's objects
+removed     closes and deletes the copies of removed buckets
 tally       what a pass has done, and what it has left out
 """

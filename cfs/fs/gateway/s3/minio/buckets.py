@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
+from cfs.core.api.meta import Attr
 from cfs.core.errors import CfsError, Refused, suppress_errno
 from cfs.fs.gateway.s3.api.lifecycle import read_rule
 from cfs.fs.gateway.s3.api.lock_operations import read_configuration
@@ -94,15 +95,7 @@ class BucketImport:
             await files.setxattr(attr.ino, MARK, mark)
         elif attr.uid != owner.uid:
             raise Refused(f"it belongs to user {attr.uid}; repeat the first pass's --user")
-        return Admitted(
-            name,
-            attr.ino,
-            owner,
-            attr=await files.getattr(attr.ino),
-            settings=BucketConfiguration(ownership=ENFORCED),  # no default retention applies
-            private=True,
-            legacy=False,
-        )
+        return opened(name, await files.getattr(attr.ino), owner)
 
     async def _write(self, bucket: Admitted, settings: Mapping[str, Any]) -> None:
         for name, value in settings.items():
@@ -165,9 +158,15 @@ class BucketImport:
             return
         counted = (usage.get("bucketsUsageInfo") or {}).get(name, {}).get("objectsCount", 0)
         if counted > listed:
+            self._tally.fail(
+                f"bucket {name}: MinIO lists {listed} keys, but counted {counted} at "
+                f"{usage.get('lastUpdate', '')[:19]} UTC. Either its count lags behind "
+                "deletions, or it hides objects below the key of another; repeat the command later"
+            )
+        elif listed and not counted:
             self._tally.omit(
-                f"bucket {name}: possibly objects below the key of another object; MinIO lists "
-                f"{listed} keys, but counted {counted} at {usage.get('lastUpdate', '')[:19]} UTC"
+                f"bucket {name}: any objects that MinIO does not list, since it has not counted "
+                "them yet; repeat the command later"
             )
 
     async def _report_others(self, name: str) -> None:
@@ -183,6 +182,20 @@ class BucketImport:
             )
             if size := max(json.loads(quota).get(field) or 0 for field in ("size", "quota")):
                 omit(f"bucket {name}: its quota of {size} bytes; see cfs quota set")
+
+
+def opened(name: str, directory: Attr, principal: Principal) -> Admitted:
+    """Return an imported bucket as the import works in it, without a default retention."""
+    settings = BucketConfiguration(ownership=ENFORCED)
+    return Admitted(
+        name,
+        directory.ino,
+        principal,
+        attr=directory,
+        settings=settings,
+        private=True,
+        legacy=False,
+    )
 
 
 def _unknown(element: Tree, shape: Shape) -> list[str]:

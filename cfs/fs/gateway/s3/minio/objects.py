@@ -30,13 +30,14 @@ from cfs.fs.gateway.s3.api.object_operations import parse_metadata
 from cfs.fs.gateway.s3.auth.admitted import Admitted
 from cfs.fs.gateway.s3.minio.source import Download, Rejected, Source, Version
 from cfs.fs.gateway.s3.minio.tally import Tally
-from cfs.fs.gateway.s3.objects import locks
+from cfs.fs.gateway.s3.objects import leftovers, locks
 from cfs.fs.gateway.s3.objects.listing import Lister, ListQuery
 from cfs.fs.gateway.s3.objects.metadata import (
     EMPTY,
     XATTR,
     ObjectMetadata,
     imported_id,
+    key_digest,
     origin_of,
     read_metadata,
 )
@@ -51,7 +52,7 @@ from cfs.fs.gateway.s3.protocol.payload import Payload
 from cfs.net.http.message import Request
 from cfs.net.ports import Entropy, Threads, WallClock
 from cfs.net.retry import retry
-from cfs.net.tasks import open_tasks
+from cfs.net.tasks import open_tasks, run_all
 
 CONCURRENCY = 16
 RETRY_S = 60.0
@@ -78,10 +79,10 @@ class Copier:
     ) -> None:
         self.files, self.source, self.tally = files, source, tally
         self._clock, self._threads, self._delete = clock, threads, delete
-        self._tree = Tree(files, clock, entropy)
-        self._writer = Writer(self._tree, threads, entropy)
-        self._versions = Versions(self._tree, self._writer, clock, entropy)
-        self._lister = Lister(self._tree)
+        self.tree = Tree(files, clock, entropy)
+        self._writer = Writer(self.tree, threads, entropy)
+        self._versions = Versions(self.tree, self._writer, clock, entropy)
+        self._lister = Lister(self.tree)
 
     async def ask(self, call: Callable[[*_Args], _T], *arguments: *_Args) -> _T:
         """Make a blocking call to MinIO, and repeat it while that cannot be reached."""
@@ -93,6 +94,7 @@ class Copier:
 
         A key's failure goes to the tally.
         """
+        await leftovers.sweep(self.tree, bucket)  # of an interrupted pass
         send, receive = trio.open_memory_channel[tuple[bytes, list[Version] | None]](0)
         listed = 0
 
@@ -110,6 +112,31 @@ class Copier:
         if failure is not None:
             raise failure
         return listed
+
+    async def empty_bucket(self, bucket: Admitted) -> None:
+        """Remove the imported keys of a bucket that MinIO has removed. Raises CfsError."""
+
+        async def remove(key: bytes) -> None:
+            try:
+                versions = await self._held(bucket, key)
+                if all(one.metadata.imported for one in versions):
+                    for held in reversed(versions):
+                        await self._remove(bucket, held)
+                        self.tally.counts.deleted += 1
+            except CfsError as error:
+                self.tally.fail(f"{bucket.name}/{key.decode(errors='replace')}: {error}")
+
+        async for page in self._held_pages(bucket):
+            await run_all(remove, page, at_once=CONCURRENCY)
+        await leftovers.remove(self.tree, bucket)
+
+    async def has_other_name(self, bucket: Admitted) -> bool:
+        """Return whether a bucket's objects were imported under another bucket's name."""
+        page = await self._lister.page(bucket, ListQuery())
+        imported = [entry for entry in page.entries if entry.metadata.imported]
+        return bool(imported) and all(
+            entry.metadata.key != key_digest(bucket.name, entry.key) for entry in imported
+        )
 
     # --- listing
 
@@ -154,11 +181,16 @@ class Copier:
             yield list(history.values())
 
     async def _held_keys(self, bucket: Admitted) -> AsyncGenerator[bytes, None]:
+        async with aclosing(self._held_pages(bucket)) as pages:
+            async for page in pages:
+                for key in page:
+                    yield key
+
+    async def _held_pages(self, bucket: Admitted) -> AsyncGenerator[list[bytes], None]:
         query = ListQuery(versions=True)
         while True:
             page = await self._lister.page(bucket, query)
-            for key in sorted({*(entry.key for entry in page.entries), *page.with_history}):
-                yield key
+            yield sorted({*(entry.key for entry in page.entries), *page.with_history})
             if not page.last:
                 return
             query = query._replace(after=page.last, continued=True)
@@ -229,7 +261,7 @@ class Copier:
                 self.tally.counts.deleted += 1
 
     async def _held(self, bucket: Admitted, key: bytes) -> list[Held]:
-        file = await self._tree.lookup(bucket, key)
+        file = await self.tree.lookup(bucket, key)
         if file is None or not stat.S_ISREG(file.attr.mode):
             return await self._versions.of(bucket, key)
         metadata = await read_metadata(self.files, file.attr)
@@ -299,7 +331,7 @@ class Copier:
         is_held = hold.upper() == locks.ON
         if (has, protection.legal_hold) == (wanted, is_held):
             return False
-        await locks.anchor(self._tree, bucket, held.key)
+        await locks.anchor(self.tree, bucket, held.key)
         retention, ino = self.files.retention, held.attr.ino
         if has is not None and wanted is None:
             await retention.clear(ino, bypass_governance=True)

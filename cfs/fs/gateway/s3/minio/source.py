@@ -164,6 +164,16 @@ class Source:
             return not error.is_marker
         return False
 
+    def is_removed(self, bucket: str) -> bool:
+        """Return whether MinIO says that a bucket does not exist. Any other error is raised."""
+        try:
+            self.versions(bucket, {"max-keys": "1"}, described=False)
+        except Rejected as error:
+            if error.name != "NoSuchBucket":
+                raise
+            return True
+        return False
+
     def described(self, bucket: str, version: Version) -> Version:
         """Return a version with the headers and tags that its listing did not have."""
         path, query = _path(bucket, version.key), {"versionId": version.id}

@@ -1,4 +1,4 @@
-"""Finds and removes directory entries that remain in a bucket with no objects.
+"""Finds and removes the directory entries of a bucket that stand for no object.
 
 These are temporary names (`unfinished`) left by a crashed gateway, empty hidden areas, and
 directories that are only prefixes (`folders`). None is an object, so none may prevent a bucket's
@@ -72,6 +72,28 @@ async def find(
                         inherited = is_ours and parent != bucket.ino
                         directories.append(_Directory(entry.ino, inner, ours or inherited))
     return leftovers
+
+
+async def sweep(tree: Tree, bucket: Bucket) -> None:
+    """Remove the leftovers among a bucket's objects, as root. Concurrent requests will retry."""
+    files, pending = tree.files, [(bucket.ino, b"", False)]
+    while pending:
+        ino, prefix, is_hidden = pending.pop()
+        with suppress_errno(errno.ENOENT):
+            async with aclosing(files.pages(ino, plain=True)) as pages:
+                async for entry in (entry async for page in pages for entry in page):
+                    is_directory = stat.S_ISDIR(entry.kind)
+                    if entry.name.startswith(keys.UNFINISHED):
+                        with suppress(FsError):  # it has just got its name
+                            delete = files.rmdir if is_directory else files.unlink
+                            await delete(ino, entry.name, ino=entry.ino)
+                    elif is_directory and (is_hidden or entry.name == ANNEX):
+                        pending.append((entry.ino, prefix, True))
+                    elif is_directory:
+                        pending.append((entry.ino, prefix + keys.part_of(entry.name) + b"/", False))
+            is_empty = not (await files.getattr(ino)).size
+            if is_empty and not is_hidden and 0 < len(prefix) <= keys.KEY_BYTES_MAX:
+                await tree.clean_up(bucket, prefix)
 
 
 async def remove(tree: Tree, bucket: Bucket) -> None:

@@ -6,26 +6,33 @@
 import hashlib
 import io
 import json
+import stat
 import uuid
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import trio
 
+from cfs.core.api.annex import ANNEX
 from cfs.core.api.s3 import Access
 from cfs.core.errors import Refused, Unavailable
 from cfs.core.ids import ROOT_INO
+from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.auth import policy
 from cfs.fs.gateway.s3.auth.policy_checks import check_policy
 from cfs.fs.gateway.s3.minio import objects, source
 from cfs.fs.gateway.s3.minio.buckets import BucketImport
 from cfs.fs.gateway.s3.minio.identities import UIDS, Deployment, Identity, assign_uids
 from cfs.fs.gateway.s3.minio.policies import bucket_policy
+from cfs.fs.gateway.s3.minio.removed import RemovedBuckets
 from cfs.fs.gateway.s3.minio.source import Rejected, Source, Version, VersionPage
 from cfs.fs.gateway.s3.minio.tally import Tally
+from cfs.fs.gateway.s3.objects.keys import UNFINISHED
 from cfs.fs.gateway.s3.objects.tree import GATEWAY
 from cfs.net.system import SystemClock, SystemEntropy, TrioThreads
-from tests.unit.fs.gateway.s3.served import NUMBERS, ROOT
+from tests.unit.fs.gateway.s3.mounted import Mount
+from tests.unit.fs.gateway.s3.served import NUMBERS, ROOT, http_request
 
 TAGGED = {"StringEquals": {"s3:ExistingObjectTag/public": "yes"}}
 
@@ -104,7 +111,7 @@ class FakeSource:
 
     def __init__(self):
         self.stored, self.data, self.faults, self.documents = [], {}, {}, {}
-        self.unlisted, self.skipped, self.usage = set(), set(), {}
+        self.unlisted, self.skipped, self.usage, self.removed = set(), set(), {}, False
         self.documents["versioning"] = (
             b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
         )
@@ -128,6 +135,11 @@ class FakeSource:
             raise fault
         return all(version.key != key for version in self.stored)
 
+    def is_removed(self, _bucket):
+        if isinstance(self.removed, Exception):
+            raise self.removed
+        return self.removed
+
     def versions(self, _bucket, after):
         hidden = self.unlisted | (set() if "prefix" in after else self.skipped)
         listed = sorted((one for one in self.stored if one.id not in hidden), key=lambda v: v.key)
@@ -148,8 +160,10 @@ class FakeSource:
 def moved(served, monkeypatch):
     monkeypatch.setattr(objects, "PAUSE_S", 0.0)
     minio, bucket, s3 = FakeSource(), f"imported-{next(NUMBERS)}", served.client()
+    minio.usage[bucket] = {"objectsCount": 1}
 
-    def run(*, delete=False):
+    def run(*, delete=False, removed=None):
+        """Make a pass over the bucket, or else call `removed` with the removed buckets."""
         messages = []
         tally = Tally(lambda _kind, message: messages.append(message))
         ports = {"clock": SystemClock(), "threads": TrioThreads(), "entropy": SystemEntropy()}
@@ -157,7 +171,10 @@ def moved(served, monkeypatch):
         async def one_pass():
             files = await served.world.client(f"import-{next(NUMBERS)}")
             copier = objects.Copier(files=files, source=minio, tally=tally, delete=delete, **ports)
-            await BucketImport(copier, Deployment("id", []), {}, ROOT_INO, GATEWAY).run(bucket)
+            if removed is not None:
+                await removed(RemovedBuckets(copier, bucket, ROOT_INO))
+                return
+            await BucketImport(copier, Deployment(bucket, []), {}, ROOT_INO, GATEWAY).run(bucket)
 
         served.do(one_pass)
         return tally.counts, messages
@@ -214,15 +231,99 @@ def test_a_copy_is_deleted_only_when_minio_says_that_it_is_gone(moved):
     assert moved.contents() == [b"hidden", b"paged2"]
 
 
-@pytest.mark.parametrize(("counted", "reports"), [(1, 0), (2, 0), (3, 1)])
-def test_a_bucket_with_more_keys_than_its_listing_is_reported(moved, counted, reports):
+@pytest.mark.parametrize(
+    ("counted", "message", "failures"),
+    [(0, "has not counted", 0), (1, "", 0), (2, "", 0), (3, "lists 2 keys, but counted 3", 1)],
+)
+def test_a_bucket_with_more_keys_than_its_listing_fails(moved, counted, message, failures):
     for key in (b"a", b"a", b"b"):
         moved.minio.add(key, key)
     moved.minio.usage[moved.bucket] = {"objectsCount": counted}
-    assert ["lists 2 keys, but counted 3" in one for one in moved.run()[1]] == [True] * reports
+    counts, messages = moved.run()
+    assert (counts.failures, [message in one for one in messages]) == (
+        failures,
+        [True] * bool(message),
+    )
+
+
+def test_the_copy_of_a_removed_bucket_is_closed_and_deleted_only_by_name(moved, served):
+    minio, name = moved.minio, moved.bucket
+    for key, data in ((b"d/a", b"a1"), (b"d/a", b"a2"), (b"d//b", b"b"), (b"d//b", None)):
+        minio.add(key, data)
+    public = rule("Allow", "GetObject", f"{name}/*", Principal={"AWS": ["*"]})
+    minio.documents["policy"] = json.dumps({"Statement": [public]}).encode()
+    moved.run()
+
+    def close():
+        return moved.run(delete=True, removed=lambda buckets: buckets.close_all([]))
+
+    def delete():
+        return moved.run(delete=True, removed=lambda buckets: buckets.delete(name))
+
+    for minio.removed, failures in ((False, 0), (Rejected("denied", 403), 1)):
+        assert (close()[0].failures, delete()[0].failures) == (failures, 1)
+        assert http_request(f"{served.url}/{name}/d/a")[:2] == (200, b"a2")
+    minio.removed = True
+    assert [message.partition(";")[0] for message in close()[1]] == [
+        f"the removal of bucket {name}"
+    ]
+    assert http_request(f"{served.url}/{name}/d/a")[0] == 403
+    assert sorted(moved.contents()) == [b"a1", b"a2", b"b"]
+
+    ours = moved.s3.put_object(Bucket=name, Key="ours", Body=b"ours")["VersionId"]
+    counts, (message,) = delete()
+    assert (counts.deleted, moved.contents(), "written in CFS" in message) == (4, [b"ours"], True)
+    moved.s3.delete_object(Bucket=name, Key="ours", VersionId=ours)
+    assert delete()[1] == []
+    assert name not in [one["Name"] for one in moved.s3.list_buckets()["Buckets"]]
+
+
+def test_a_copy_that_was_renamed_in_cfs_is_no_removed_bucket(moved, served):
+    moved.minio.add(b"a", b"a")
+    moved.run()
+    new, moved.minio.removed = f"{moved.bucket}-kept", True
+    served.do(served.files.rename, ROOT_INO, moved.bucket.encode(), ROOT_INO, new.encode())
+    assert moved.run(removed=lambda buckets: buckets.close_all([]))[1] == []
+    assert moved.run(delete=True, removed=lambda buckets: buckets.delete(new))[0].failures == 1
+    assert Mount(served, new).read("a") == b"a"
+
+
+def test_a_pass_removes_the_temporary_files_of_an_interrupted_one(moved, served):
+    minio, files, rename = moved.minio, served.gateway.objects.files, Files.rename
+    for key, data in (
+        (b"d/kept", b"1"),
+        (b"d/kept", b"2"),
+        (b"gone/deep/x", b"3"),
+        (b"new/x", b"4"),
+    ):
+        minio.add(key, data)
+
+    async def rename_some(self, parent, name, new_parent, new_name, *flags, **more):
+        """Leave the temporary names behind that a killed process can."""
+        if new_name not in {b"d", b"kept", b"gone", b"deep"}:
+            raise Refused("killed")
+        await rename(self, parent, name, new_parent, new_name, *flags, **more)
+
+    async def names(ino):
+        entries = [entry async for page in files.pages(ino, plain=True) for entry in page]
+        below = [await names(entry.ino) for entry in entries if stat.S_ISDIR(entry.kind)]
+        return {entry.name for entry in entries}.union(*below)
+
+    killed = mock.AsyncMock(side_effect=Refused("killed"))
+    with mock.patch.multiple(Files, rename=rename_some, unlink=killed, rmdir=killed):
+        moved.run()
+    top = Mount(served, moved.bucket).stat().ino
+    assert sum(name.startswith(UNFINISHED) for name in served.do(names, top)) == 3
+    minio.stored = [one for one in minio.stored if one.key != b"gone/deep/x"]
+    assert moved.run()[1] == []
+    assert moved.contents() == [b"2", b"1", b"4"]
+    left = {name for name in served.do(names, top) if not name[:1].isdigit() and len(name) < 16}
+    assert left == {b"d", b"kept", ANNEX, b"versions", b"=kept", b"new", b"x"}
+    assert not any(name.startswith(UNFINISHED) for name in served.do(names, top))
 
 
 def test_a_lifecycle_rule_never_deletes_more_than_it_did(moved):
+    moved.minio.add(b"a", b"a")
     expires = "<Status>Enabled</Status><Expiration><Days>1</Days></Expiration>"
     rules = {
         "kept": f"{expires}<Transition><Days>1</Days></Transition>",
