@@ -451,6 +451,44 @@ cfs s3 key create --user backup --write archive
 cfs s3 key create --volume physics --user 1001
 # Keep the key that an application used with MinIO
 cfs s3 key import photo-app --user ann --secret-file secret.txt
+# Give an S3 user a key that can do less than the user, for 90 days
+cfs s3 key create --user ann --policy uploads.json --valid 90d
+# Suspend a key
+cfs s3 key set CWX4ZK2QFN7LRJ3T5UYA --disable
+# Add a user who may use all buckets
+cfs s3 user add app --policy readwrite
+# Add a user who has the files of a local user, and the rights of a group
+cfs s3 user add ann --uid ann --group staff
+# List the users with their policies and keys
+cfs s3 user list
+# Suspend all keys of a user
+cfs s3 user disable ann
+# Let them work again
+cfs s3 user enable ann
+# Remove a user who has left, with all keys
+cfs s3 user remove ann
+# Create a group with two members
+cfs s3 group add staff ann bob
+# List the groups
+cfs s3 group list
+# Suspend the policies of a group
+cfs s3 group disable staff
+# Let them apply again
+cfs s3 group enable staff
+# Take a user out of a group
+cfs s3 group remove staff bob
+# Create or replace a policy
+cfs s3 policy set reports reports.json
+# Save a policy, to edit it
+cfs s3 policy show reports
+# List the policies, and who has them
+cfs s3 policy list
+# Give a policy to all members of a group
+cfs s3 policy attach reports --group staff
+# Take a policy from a user
+cfs s3 policy detach readwrite --user app
+# Remove a policy that is no longer attached
+cfs s3 policy remove reports
 # Let a web application upload from the browser, to any bucket
 cfs s3 origins https://app.example.com
 # Define a webhook that the buckets of the default volume may send events to

@@ -137,7 +137,7 @@ STATES = (
     ),
     # --- access
     State(
-        "S3 keys and buckets",
+        "S3 keys, users, policies and buckets",
         "kkk kkr k rm",
         "See [failback](sites-reference.md#settings-changed-at-the-old-primary) for the merge.",
         secrets=("s3",),

@@ -62,10 +62,12 @@ LEAST_ROLE = {
         "gateways/forget snapshots snapshots/restore trash/restore",
     },
     "administrator": {
-        "GET": "tokens audit audit.csv audit/verification buckets buckets/settings keys",
+        "GET": "tokens audit audit.csv audit/verification buckets buckets/settings keys users",
         "POST": "nodes/remove site/failover settings snapshots/delete trash/retention tokens "
         "tokens/revoke upgrade/abort classes/assign volumes volumes/limits buckets "
-        "buckets/settings buckets/public buckets/delete buckets/remove keys keys/remove",
+        "buckets/settings buckets/public buckets/delete buckets/remove keys keys/remove "
+        "keys/settings users users/enabled users/remove groups groups/enabled groups/remove "
+        "policies policies/attach policies/detach policies/remove",
     },
     "user": {
         "GET": "objects objects/buckets objects/versions objects/snapshots objects/trash "

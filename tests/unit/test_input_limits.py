@@ -487,10 +487,11 @@ REQUESTS = {
         "gateway_domains_set",
         {"domains": [f"d{number}.example" for number in range(n)]},
     ),
-    "fs.root.access.s3 KEYS_MAX": lambda n: (
+    "fs.root.access.s3_entries KEYS_MAX": lambda n: (
         "s3_key_import",
         {"access": f"key{n}", "user": "ann", **KEY},
     ),
+    "fs.root.access.s3_entries ENTRIES_MAX": lambda n: ("s3_user_add", {"name": f"user{n}"}),
     "core.root.processes PROCESSES_MAX": lambda n: ("node_processes", {"node": "m1", "count": n}),
     "fs.root.provisioning.grants PROVISIONERS_MAX": lambda n: (
         "provisioner_token",

@@ -52,6 +52,7 @@ s3_bucket         s3 bucket
 s3_import         s3 import
 s3_origins        s3 origins
 s3_target         s3 target
+s3_users          s3 user, group, policy
 scrub             admin scrub, fsck, findings
 serve             serve meta, storage, gateway
 serve_csi         serve csi

@@ -1,18 +1,18 @@
-"""`cfs s3`: access keys and buckets of the S3 gateways."""
+"""`cfs s3`: users, access keys and buckets of the S3 gateways."""
 
 from __future__ import annotations
 
 import json
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
 from cfs.cli.calls import call_root
-from cfs.cli.commands import s3_bucket, s3_import, s3_origins, s3_target
+from cfs.cli.commands import s3_bucket, s3_import, s3_origins, s3_target, s3_users
 from cfs.cli.commands.snapshot import WIDTH, call_admin
 from cfs.cli.gateway_volumes import OnlyVolume, warn_about_gateways, with_volume
 from cfs.cli.location import ADMIN, Administrator
@@ -20,24 +20,30 @@ from cfs.cli.output.report import Json, report
 from cfs.cli.output.screen import Console
 from cfs.cli.propagation import wait_for_gateways
 from cfs.cli.secret_input import SecretFile, read_secret_key
+from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.methods import ROOT_MAP
 from cfs.core.api.root import GetMap
 from cfs.core.api.s3 import READ, WRITE
 from cfs.fs.display.escaping import one_line
+from cfs.fs.local_s3.users import key_holder
 from cfs.fs.membership.directory import NodeDirectory
-from cfs.fs.node.s3_identity import identity_of
+from cfs.fs.node.configuration import ConfigurationError
+from cfs.fs.node.quantity import parse_duration
 
-app = typer.Typer(help="Manage S3 access keys and buckets.", no_args_is_help=True)
-keys = typer.Typer(help="Create, import, list and remove S3 access keys.", no_args_is_help=True)
+app = typer.Typer(help="Manage S3 users, access keys and buckets.", no_args_is_help=True)
+keys = typer.Typer(help="Create, import, limit and remove S3 access keys.", no_args_is_help=True)
 app.add_typer(keys, name="key")
+app.add_typer(s3_users.users, name="user")
+app.add_typer(s3_users.groups, name="group")
+app.add_typer(s3_users.policies, name="policy")
 app.add_typer(s3_bucket.app, name="bucket")
 app.add_typer(s3_target.app, name="target")
 app.command()(s3_origins.origins)
 app.command("import")(s3_import.import_minio)
 
 User = Annotated[
-    str, typer.Option("--user", help="User name or uid that the key acts as. Default: you.")
+    str, typer.Option("--user", help="The key's S3 user, or a local user or uid. Default: you.")
 ]
 Group = Annotated[
     str, typer.Option("--group", help="Group of new files. Default: the user's primary group.")
@@ -49,7 +55,13 @@ Write = Annotated[
     list[str] | None,
     typer.Option("--write", help="Allow reading and writing this bucket. Repeatable."),
 ]
-
+Policy = Annotated[
+    str | None,
+    typer.Option("--policy", help="A policy that limits the key: a file, -, the JSON, or none."),
+]
+Valid = Annotated[
+    str | None, typer.Option("--valid", help="How long the key works from now on: 90d, or none.")
+]
 KeyVolume = Annotated[
     str, typer.Option("--volume", help="The volume whose buckets the key uses. Default: default.")
 ]
@@ -96,17 +108,20 @@ def create_key(
     group: Group = "",
     read: Read = None,
     write: Write = None,
+    policy: Policy = None,
+    valid: Valid = None,
     volume: KeyVolume = "",
     directory: Administrator = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Create an S3 access key.
 
-    The secret is shown only once. Requests have the same file permissions as the key's user has on
-    a mount. --read and --write restrict the key to the listed buckets; without them it can use
-    every bucket of its volume that the user can access.
+    The secret is shown only once. The key of an S3 user has that user's policies, and ends with the
+    user. The key of a local user has the file permissions that this user has on a mount. --read,
+    --write and --policy take rights away from either, and never add any.
     """
-    created = new_key(directory, user, group, read or [], write or [], volume)
+    limits = {"policy": s3_users.read_policy("--policy", policy) or "", "valid_s": _seconds(valid)}
+    created = new_key(directory, user, group, read or [], write or [], volume, **limits)
     warn_about_gateways(directory, "s3", volume)
     if as_json:
         typer.echo(json.dumps(admin.plain(created), indent=2))
@@ -121,12 +136,28 @@ def new_key(
     read: list[str] | None = None,
     write: list[str] | None = None,
     volume: str = "",
+    **limits: Any,
 ) -> admin.S3Secret:
-    """Create an S3 access key for a local user, by default the caller."""
-    request = admin.S3KeyCreate(
-        **identity_of(user, group), grants=_grants(read, write), volume=volume
-    )
+    """Create an S3 access key for an S3 user or a local user, by default the caller."""
+    holder = _holder(directory, user, group, volume)
+    request = admin.S3KeyCreate(**holder, grants=_grants(read, write), volume=volume, **limits)
     return call_admin(directory, request)
+
+
+def _holder(directory: Path, user: str, group: str, volume: str) -> dict[str, Any]:
+    cluster_map = call_root(directory, ROOT_MAP, GetMap(have_epoch=0)).map
+    assert cluster_map is not None
+    if cluster_map.level < levels.S3_USERS:
+        return key_holder(user, group, admin.S3Users())
+    return key_holder(user, group, call_admin(directory, admin.S3UserList(volume=volume)))
+
+
+def _seconds(valid: str | None) -> int:
+    if valid is None or valid == "none":
+        return 0
+    if (seconds := parse_duration(valid)) <= 0:
+        raise ConfigurationError("a key needs a lifetime above 0; for no end, write none")
+    return seconds
 
 
 @keys.command("import")
@@ -137,6 +168,7 @@ def import_key(
     group: Group = "",
     read: Read = None,
     write: Write = None,
+    policy: Policy = None,
     volume: KeyVolume = "",
     directory: Administrator = ADMIN,
     as_json: Json = False,  # noqa: FBT002
@@ -146,12 +178,16 @@ def import_key(
     The secret is read from a file or standard input, and is not echoed on a terminal. The other
     options are those of `cfs s3 key create`. Importing the same key again changes nothing.
     """
-    identity, grants = identity_of(user, group), _grants(read, write)
-    secret = read_secret_key(secret_file)
-    call_admin(
-        directory,
-        admin.S3KeyImport(access=access, secret=secret, **identity, grants=grants, volume=volume),
+    identity = _holder(directory, user, group, volume)
+    request = admin.S3KeyImport(
+        access=access,
+        **identity,
+        grants=_grants(read, write),
+        volume=volume,
+        policy=s3_users.read_policy("--policy", policy) or "",
+        secret=read_secret_key(secret_file),
     )
+    call_admin(directory, request)
     warn_about_gateways(directory, "s3", volume)
     message = f"{access} is imported, and acts as {one_line(identity['user'])}"
     report("imported", message, as_json=as_json, access=access, user=identity["user"])
@@ -159,6 +195,34 @@ def import_key(
 
 def _grants(read: list[str] | None, write: list[str] | None) -> dict[str, str]:
     return dict.fromkeys(read or [], READ) | dict.fromkeys(write or [], WRITE)
+
+
+@keys.command("set")
+def set_key(
+    access: Annotated[str, typer.Argument(help="The access key.")],
+    *,
+    enabled: Annotated[
+        bool | None, typer.Option("--enable/--disable", help="Resume or suspend the key.")
+    ] = None,
+    policy: Policy = None,
+    valid: Valid = None,
+    directory: Administrator = ADMIN,
+    as_json: Json = False,
+) -> None:
+    """Change the limits of an access key, and wait until the gateways apply them.
+
+    They apply to its temporary keys too.
+    """
+    request = admin.S3KeySet(
+        access=access,
+        enabled=enabled,
+        policy=s3_users.read_policy("--policy", policy),
+        valid_s=None if valid is None else _seconds(valid),
+    )
+    if request == admin.S3KeySet(access=access):
+        raise ConfigurationError("nothing to change; give --enable, --disable, --policy or --valid")
+    s3_users.change(directory, request)
+    report("set", f"changed the limits of {one_line(access)}", as_json=as_json, access=access)
 
 
 @keys.command("list")
@@ -176,10 +240,8 @@ def list_keys(
         return
     cells: list[tuple[str, ...]] = []
     for key in rows:
-        grants = ", ".join(f"{name} ({permission})" for name, permission in key.grants.items())
-        created = datetime.fromtimestamp(key.created_ms / 1000, UTC)
-        buckets = grants or "all that the user can access"
-        cells.append((key.access, one_line(key.user), buckets, f"{created:%Y-%m-%d %H:%M}"))
+        user = one_line(key.user) + " (S3 user)" * key.s3_user
+        cells.append((key.access, user, _limits(key), _time(key.created_ms)))
     columns, cells = with_volume(
         ("access key", "user", "buckets", "created"), cells, [key.volume for key in rows]
     )
@@ -191,6 +253,18 @@ def list_keys(
     Console(width=WIDTH).print(table)
 
 
+def _limits(key: admin.S3KeyRow) -> str:
+    limits = [f"{name} ({permission})" for name, permission in key.grants.items()]
+    limits += ["those of its policy"] if key.policy else []
+    limits = limits or ["all that the user can access"]
+    limits += [f"until {_time(key.expires_ms)}"] if key.expires_ms else []
+    return ", ".join(limits) if key.enabled else "none: it is disabled"
+
+
+def _time(at_ms: int) -> str:
+    return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M}"
+
+
 @keys.command("remove")
 def remove_key(
     access: Annotated[str, typer.Argument(help="The access key.")],
@@ -198,9 +272,14 @@ def remove_key(
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Revoke an access key with its temporary keys, and wait until the gateways reject them."""
+    rows = call_admin(directory, admin.S3KeyList()).keys
     call_admin(directory, admin.S3KeyRemove(access=access))
     wait_for_gateways()
     message = f"{one_line(access)} is removed; gateways no longer accept it"
+    holders = {(row.volume, row.user) for row in rows if row.s3_user and row.access == access}
+    others = [r.access for r in rows if r.s3_user and (r.volume, r.user) in holders]
+    if others := [other for other in others if other != access]:
+        message += f"\nits user keeps the keys {', '.join(others)}; see cfs s3 user remove"
     report("removed", message, as_json=as_json, access=access)
 
 

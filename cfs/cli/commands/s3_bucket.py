@@ -157,10 +157,10 @@ def set_bucket(
         versioning=versioning,
         object_lock=object_lock,
         retention=None if retention is None else _parse_retention(retention),
-        lifecycle=_read_document("--lifecycle", lifecycle),
-        cors=_read_document("--cors", cors),
-        policy=_read_document("--policy", policy),
-        notifications=_read_document("--notifications", notifications),
+        lifecycle=read_document("--lifecycle", lifecycle),
+        cors=read_document("--cors", cors),
+        policy=read_document("--policy", policy),
+        notifications=read_document("--notifications", notifications),
         quota_bytes=_parse_limit(quota, parse_size),
         quota_inodes=_parse_limit(inodes, parse_count),
     )
@@ -266,7 +266,7 @@ def _manage(directory: Path, volume: str, work: Callable[[BucketAdmin], Awaitabl
     return run_once(run)
 
 
-def _read_document(option: str, value: str | None) -> str | None:
+def read_document(option: str, value: str | None) -> str | None:
     """Return the JSON text that an option gives, which is empty for `none`."""
     if value is None or value.lstrip().startswith("{"):
         return value

@@ -28,6 +28,7 @@
     sorted_names  listing a large directory in key order (S3 gateway -> shard leader)
     trash         listing and purging the trash (client -> shard leader)
     s3            access keys and buckets (gateway -> root leader)
+    s3_users      S3 users, groups and named policies
     notifications  the rules and listeners of buckets (S3 gateway -> root leader)
     trees         cloning and restoring directory trees (client -> root leader)
     volumes       volumes, and the scope of a certificate

@@ -1,4 +1,4 @@
-"""The S3 access table: access keys and bucket settings.
+"""The S3 access table: access keys, bucket settings, and users with their policies.
 
 The root group stores the table, and gateways fetch it as a whole.
 """
@@ -10,7 +10,8 @@ from typing import Annotated
 import msgspec
 
 from cfs.core.api.oidc import Oidc
-from cfs.core.levels import S3_ORIGINS, TEMPORARY_KEYS, VOLUMES, Since
+from cfs.core.api.s3_users import Group, Policy, User
+from cfs.core.levels import S3_ORIGINS, S3_USERS, TEMPORARY_KEYS, VOLUMES, Since
 
 READ, WRITE = "read", "write"
 """The permissions that an S3 access key can have on a bucket; write includes read."""
@@ -23,7 +24,7 @@ class Key(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The public access key id."""
     secret: str
     user: str
-    """The user's display name; permissions depend only on the numeric ids."""
+    """The user's name in policies; file permissions depend only on the numeric ids."""
     uid: int
     gid: int
     groups: tuple[int, ...] = ()
@@ -35,6 +36,20 @@ class Key(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     created_ms: int = 0
     volume: Annotated[int, Since(VOLUMES)] = 0
     """The number of the only volume whose buckets the key can name."""
+    s3_user: Annotated[bool, Since(S3_USERS)] = False
+    """Whether `user` names the S3 user to which the key belongs, and not a local one."""
+    policy: Annotated[str, Since(S3_USERS)] = ""
+    """A policy that every request must pass too, as JSON without whitespace; empty for none."""
+    enabled: Annotated[bool, Since(S3_USERS)] = True
+    expires_ms: Annotated[int, Since(S3_USERS)] = 0
+    """When the key stops working; 0 for never."""
+    origin: Annotated[str, Since(S3_USERS)] = ""
+    """The id of the MinIO deployment from which an import has taken the key, if any."""
+
+    def belongs_to(self, user: User) -> bool:
+        """Return whether this is one of an S3 user's keys."""
+        same = (self.volume, self.user, self.uid) == (user.volume, user.name, user.uid)
+        return self.s3_user and same
 
 
 class Bucket(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -58,7 +73,7 @@ class Seal(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Access(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """All S3 access keys and bucket settings."""
+    """All that an S3 gateway needs to authenticate and authorize requests."""
 
     keys: tuple[Key, ...] = ()
     buckets: tuple[Bucket, ...] = ()
@@ -72,3 +87,21 @@ class Access(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     seal: Annotated[Seal, Since(TEMPORARY_KEYS)] = Seal()
     oidc: Annotated[Oidc, Since(TEMPORARY_KEYS)] = Oidc()
     """Only the other site gets the client secrets and the rules for console roles."""
+    users: Annotated[tuple[User, ...], Since(S3_USERS)] = ()
+    groups: Annotated[tuple[Group, ...], Since(S3_USERS)] = ()
+    policies: Annotated[tuple[Policy, ...], Since(S3_USERS)] = ()
+
+
+class Entries(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The fields of `Access` that are stored together, and so change in one step."""
+
+    keys: tuple[Key, ...] = ()
+    buckets: tuple[Bucket, ...] = ()
+    users: Annotated[tuple[User, ...], Since(S3_USERS)] = ()
+    groups: Annotated[tuple[Group, ...], Since(S3_USERS)] = ()
+    policies: Annotated[tuple[Policy, ...], Since(S3_USERS)] = ()
+
+    @classmethod
+    def of(cls, access: Access) -> Entries:
+        """Return that part of a table."""
+        return cls(**{name: getattr(access, name) for name in cls.__struct_fields__})

@@ -36,6 +36,7 @@ from cfs.fs.console.api import (
     objects,
     operations,
     single_sign_on,
+    users,
     volumes,
 )
 from cfs.fs.console.cluster import QUICK_S, Cluster
@@ -53,6 +54,7 @@ ROUTES = (
     *classes.routes,
     *volumes.routes,
     *buckets.routes,
+    *users.routes,
     *objects.routes,
     *access.routes,
     *key_sessions.routes,

@@ -263,7 +263,7 @@ class BucketAdmin:
         """Set one setting as the bucket's owner, or remove it if the body is empty."""
         keyless = replace(self._root.key, user=str(attr.uid), uid=attr.uid, gid=attr.gid)
         key = key_of_user(attr.uid, self._access) or keyless
-        owner = Requester(key=replace(key, access="", grants={}))
+        owner = Requester(key=replace(key, access="", grants={}, s3_user=False, policy=""))
         method, query = "PUT" if body else "DELETE", {subresource: ""}
         await self._local.send(owner, request_for(owner, method, name, query=query, body=body))
 
@@ -313,9 +313,10 @@ class BucketAdmin:
             settings = await read_settings(files, attr.ino)
             shared |= policy.is_public(settings.policy, name)
             author = policy.author_of(settings)
-            if _allows(settings.policy, name) and author is None:
+            lends = _allows(settings.policy, name) and not policy.is_for_owner(settings, attr.uid)
+            if lends and author is None:
                 problem = "the policy allows nothing, because its author is unknown; set it again"
-            elif _allows(settings.policy, name) and not key_of_user(author or 0, self._access):
+            elif lends and not key_of_user(author or 0, self._access):
                 problem = self._without_key(name, author or 0)
         except (S3Error, Corrupt) as error:
             problem = f"the bucket is blocked by an invalid setting: {error}"

@@ -185,7 +185,8 @@ def access_table(process: Process, volumes: ServedVolumes | None) -> AccessTable
     async def groups(key: Key) -> tuple[int, ...] | None:
         return await process.threads.run(current_groups, key.user, key.uid)
 
-    return AccessTable(fetch, groups, volumes)
+    clock = process.time.latest
+    return AccessTable(fetch, groups, volumes, clock=clock, level=lambda: process.view.map.level)
 
 
 async def serve_s3(

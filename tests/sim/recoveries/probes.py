@@ -330,8 +330,25 @@ async def _s3_keys(stage: Stage) -> None:
         await stage.site.command(
             "s3_key_import", access=name, secret="s" * 8, user="u", uid=1, gid=1
         )
+        await stage.site.command("s3_policy_set", name=name, document="{}")
+        await stage.site.command("s3_group_add", name=name)
+        await stage.site.command("s3_user_add", name=f"{name}-user", policies=[name], groups=[name])
+        await stage.site.command("s3_user_add", name=f"{name}-stayer", policies=["readwrite"])
     for name in stage.removed:
         await stage.site.command("s3_key_remove", access=name)
+        await stage.site.command("s3_user_remove", name=f"{name}-user")
+        await stage.site.command("s3_group_remove", name=name)
+        await stage.site.command("s3_policy_remove", name=name)
+        await stage.site.command(
+            "s3_policy_attach", policies=["readwrite"], attached=False, user=f"{name}-stayer"
+        )
+
+
+def _s3_rights(site: Site) -> list[str]:
+    """Name the entries. A user that outlives its policy counts only while it has that."""
+    users = s3.read_access(site.cluster.root_server().vault, _state(site)).users
+    idle = {f"S3 user {user.name}" for user in users if not user.policies}
+    return [name for name in _rights(site, "S3") if name not in idle]
 
 
 async def _oidc(stage: Stage) -> None:
@@ -541,7 +558,7 @@ PROBES: dict[str, Probe] = {
     "tier pins": Probe(_pin, _pins),
     "chattr flags and Object Lock": Probe(_protect, _protected),
     "files in the trash": Probe(_delete, _trash),
-    "S3 keys and buckets": of_root(_s3_keys, lambda site: _rights(site, "S3")),
+    "S3 keys, users, policies and buckets": of_root(_s3_keys, _s3_rights),
     "NFS exports, SMB shares and users": of_root(_shares, lambda site: _rights(site, "NFS", "SMB")),
     "OIDC providers and rules": of_root(_oidc, lambda site: _rights(site, "OIDC")),
     "temporary keys and single sign-on sessions": Probe(

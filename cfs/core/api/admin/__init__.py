@@ -22,6 +22,7 @@
     quotas       quotas
     reports      the file index, cost, the forecast and the webhook
     s3           S3 access keys and buckets
+    s3_users     S3 users, groups and named policies
     sessions     the sessions of silent clients
     settings     cluster settings
     shards       metadata shards
@@ -73,6 +74,7 @@ from cfs.core.api.admin.reports import *
 from cfs.core.api.admin.request import *
 from cfs.core.api.admin.request import declared
 from cfs.core.api.admin.s3 import *
+from cfs.core.api.admin.s3_users import *
 from cfs.core.api.admin.sessions import *
 from cfs.core.api.admin.settings import *
 from cfs.core.api.admin.shards import *

@@ -5,8 +5,9 @@ from __future__ import annotations
 import msgspec
 
 from cfs.core.api.admin.request import Done, Request, Rules
+from cfs.core.api.admin.s3_users import S3Change
 from cfs.core.api.volumes import DEFAULT_NAME
-from cfs.core.levels import S3_KEY_IMPORT, S3_ORIGINS, TEMPORARY_KEYS
+from cfs.core.levels import S3_KEY_IMPORT, S3_ORIGINS, S3_USERS, TEMPORARY_KEYS
 
 
 class S3Secret(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,6 +29,11 @@ class S3KeyCreate(Request[S3Secret], frozen=True, kw_only=True):
     grants: dict[str, str] = {}
     volume: str = ""
     """The name of the key's volume; empty for the default one."""
+    s3_user: bool = False
+    """Whether `user` is an S3 user. The ids are then those of its row in `S3UserList`."""
+    policy: str = ""
+    valid_s: int = 0
+    """The key's lifetime; 0 for no end."""
 
 
 class S3KeyImport(Request[Done], frozen=True, kw_only=True):
@@ -48,6 +54,21 @@ class S3KeyImport(Request[Done], frozen=True, kw_only=True):
     groups: tuple[int, ...] = ()
     grants: dict[str, str] = {}
     volume: str = ""
+    s3_user: bool = False
+    policy: str = ""
+
+
+class S3KeySet(Request[S3Change], frozen=True, kw_only=True):
+    """Change the limits of an S3 access key; omitted values are unchanged. Raises NotFound."""
+
+    RULES = Rules("s3_key_set", level=S3_USERS, feature="cfs s3 key set", primary_only=True)
+
+    access: str
+    enabled: bool | None = None
+    policy: str | None = None
+    """Empty to remove the key's policy."""
+    valid_s: int | None = None
+    """The key's lifetime from now on; 0 for no end."""
 
 
 class S3KeyRemove(Request[Done], frozen=True, kw_only=True):
@@ -78,6 +99,10 @@ class S3KeyRow(msgspec.Struct, frozen=True, kw_only=True):
     grants: dict[str, str]
     created_ms: int
     volume: str = DEFAULT_NAME
+    s3_user: bool = False
+    policy: str = ""
+    enabled: bool = True
+    expires_ms: int = 0
 
 
 class S3Keys(msgspec.Struct, frozen=True, kw_only=True):

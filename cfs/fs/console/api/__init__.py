@@ -9,7 +9,8 @@ files       directories, snapshots and the trash
 data        top consumers, contention, cost, forecast and backups
 classes     storage classes
 volumes     volumes and their limits
-buckets     buckets, their settings, and S3 keys
+buckets     buckets and their settings
+users       S3 users, groups, policies and keys
 objects     the file browser
 access      sessions, tokens and the audit log
 key_sessions  signing in with an S3 key

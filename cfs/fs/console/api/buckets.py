@@ -1,6 +1,6 @@
-"""Routes for buckets, their settings and S3 keys.
+"""Routes for buckets and their settings.
 
-All need an administrator, because a key, a policy or a public bucket gives access to contents.
+All need an administrator, because a policy or a public bucket gives access to contents.
 """
 
 from __future__ import annotations
@@ -15,11 +15,10 @@ import msgspec
 import trio
 
 from cfs.core.api import admin
-from cfs.core.api.s3 import READ, WRITE
 from cfs.core.api.volumes import DEFAULT_NAME
 from cfs.core.errors import Malformed
 from cfs.fs.console.api.files import InVolume, Search, require_primary
-from cfs.fs.console.routing import BucketName, Call, Input, Name, Routes, options, shell
+from cfs.fs.console.routing import BucketName, Call, Name, Routes, options, shell
 from cfs.fs.gateway.s3.auth.access import PROPAGATION_S
 from cfs.fs.local_s3.buckets import BucketAdmin, BucketChange, BucketDescription, volume_number
 from cfs.fs.node.s3_identity import Identity, identity_of
@@ -61,21 +60,6 @@ class Publication(OneBucket, frozen=True, kw_only=True):
     public: bool
 
 
-class NewKey(InVolume, frozen=True, kw_only=True):
-    """The user that a key acts as. `read` and `write` limit the key to those buckets."""
-
-    user: Name
-    group: Account = ""
-    read: tuple[BucketName, ...] = ()
-    write: tuple[BucketName, ...] = ()
-
-
-class AccessKey(Input, frozen=True, kw_only=True):
-    """The id of an S3 key."""
-
-    access: Name
-
-
 class BucketPage(msgspec.Struct, frozen=True, kw_only=True):
     """Buckets by name. Pass `next` as `after` for the following ones; it is empty at the end."""
 
@@ -83,8 +67,9 @@ class BucketPage(msgspec.Struct, frozen=True, kw_only=True):
     next: str
 
 
-def _shell(words: str, request: InVolume, *names: str, **values: object) -> str:
-    return shell(f"s3 {words}{options(**values, volume=_volume(request))}", *names)
+def command_line(words: str, request: InVolume, *names: str, **values: object) -> str:
+    """Build a command of `cfs s3` for a request's volume."""
+    return shell(f"s3 {words}{options(**values, volume=volume_of(request))}", *names)
 
 
 def _set_command(request: BucketSettings) -> str:
@@ -94,21 +79,15 @@ def _set_command(request: BucketSettings) -> str:
     period = retention and (f"{retention.years}y" if retention.years else f"{retention.days}d")
     values = {
         "retention": retention and retention.mode and f"{retention.mode.lower()}:{period}",
-        "lifecycle": _one_line(change.lifecycle),
-        "cors": _one_line(change.cors),
-        "policy": _one_line(change.policy),
-        "notifications": _one_line(change.notifications),
+        "lifecycle": one_line(change.lifecycle),
+        "cors": one_line(change.cors),
+        "policy": one_line(change.policy),
+        "notifications": one_line(change.notifications),
         "quota": change.quota_bytes,
         "inodes": change.quota_inodes,
     }
     given = {name: value or "none" for name, value in values.items() if value is not None}
-    return _shell(f"bucket set{flags}", request, request.name, **given)
-
-
-def _key_command(request: NewKey) -> str:
-    grants = [options(read=name) for name in request.read]
-    grants += [options(write=name) for name in request.write]
-    return _shell("key create", request, user=request.user, group=request.group) + "".join(grants)
+    return command_line(f"bucket set{flags}", request, request.name, **given)
 
 
 @routes.query("/buckets", "administrator")
@@ -130,7 +109,7 @@ async def get_bucket(call: Call, request: OneBucket) -> BucketDescription:
 @routes.action(
     "/buckets",
     "administrator",
-    lambda r: _shell("bucket create", r, r.name, user=r.user, group=r.group),
+    lambda r: command_line("bucket create", r, r.name, user=r.user, group=r.group),
 )
 async def create_bucket(call: Call, request: NewBucket) -> admin.Done:
     """Create a bucket for a user."""
@@ -157,22 +136,24 @@ async def configure_bucket(call: Call, request: BucketSettings) -> admin.QuotaJo
 @routes.action(
     "/buckets/public",
     "administrator",
-    lambda r: _shell(f"bucket set --{'public' if r.public else 'private'}", r, r.name),
+    lambda r: command_line(f"bucket set --{'public' if r.public else 'private'}", r, r.name),
 )
 async def publish_bucket(call: Call, request: Publication) -> admin.Done:
     """Allow or forbid anonymous reads, and wait until the gateways do."""
-    name, volume = request.name, _volume(request)
+    name, volume = request.name, volume_of(request)
     async with _buckets(call, request) as buckets:
         await buckets.describe([name])  # a missing bucket must not be public once it is created
     await call.command(admin.S3BucketSet(name=name, public=request.public, volume=volume))
-    await _propagate(call)
+    await propagate(call)
     if request.public:
         async with _buckets(call, request) as buckets:
             await buckets.publish(name)
     return admin.Done()
 
 
-@routes.action("/buckets/delete", "administrator", lambda r: _shell("bucket delete", r, r.name))
+@routes.action(
+    "/buckets/delete", "administrator", lambda r: command_line("bucket delete", r, r.name)
+)
 async def delete_bucket(call: Call, request: OneBucket) -> admin.Done:
     """Delete an empty bucket, with its settings and its quota."""
     require_primary(call)
@@ -182,33 +163,13 @@ async def delete_bucket(call: Call, request: OneBucket) -> admin.Done:
     return admin.Done()
 
 
-@routes.action("/buckets/remove", "administrator", lambda r: _shell("bucket remove", r, r.name))
+@routes.action(
+    "/buckets/remove", "administrator", lambda r: command_line("bucket remove", r, r.name)
+)
 async def remove_bucket_mapping(call: Call, request: OneBucket) -> admin.Done:
     """End a bucket's mapping to a directory, and its public access. The files stay."""
-    await call.command(admin.S3BucketRemove(name=request.name, volume=_volume(request)))
-    await _propagate(call)
-    return admin.Done()
-
-
-@routes.query("/keys", "administrator")
-async def list_keys(call: Call, _request: Input) -> admin.S3Keys:
-    """List the S3 keys, without their secrets."""
-    return await call.command(admin.S3KeyList())
-
-
-@routes.action("/keys", "administrator", _key_command)
-async def create_key(call: Call, request: NewKey) -> admin.S3Secret:
-    """Create an S3 key. Its secret cannot be read again."""
-    grants = dict.fromkeys(request.read, READ) | dict.fromkeys(request.write, WRITE)
-    identity = await _identity(request)
-    return await call.command(admin.S3KeyCreate(**identity, grants=grants, volume=_volume(request)))
-
-
-@routes.action("/keys/remove", "administrator", lambda r: shell("s3 key remove", r.access))
-async def remove_key(call: Call, request: AccessKey) -> admin.Done:
-    """Revoke an S3 key with its sessions and links, and wait until the gateways reject it."""
-    await call.command(admin.S3KeyRemove(access=request.access))
-    await _propagate(call)
+    await call.command(admin.S3BucketRemove(name=request.name, volume=volume_of(request)))
+    await propagate(call)
     return admin.Done()
 
 
@@ -220,20 +181,23 @@ async def _buckets(call: Call, request: InVolume) -> AsyncIterator[BucketAdmin]:
         yield BucketAdmin(local, volume, call.command, audited)
 
 
-async def _propagate(call: Call) -> None:
+async def propagate(call: Call) -> None:
+    """Wait until the gateways and this console have polled a change of the access table."""
     await trio.sleep(PROPAGATION_S)
     await call.cluster.s3.access()
 
 
-async def _identity(request: NewBucket | NewKey) -> Identity:
+async def _identity(request: NewBucket) -> Identity:
     return await trio.to_thread.run_sync(identity_of, request.user, request.group)
 
 
-def _volume(request: InVolume) -> str:
+def volume_of(request: InVolume) -> str:
+    """Return a request's volume as commands take it, which is empty for the default one."""
     return "" if request.volume == DEFAULT_NAME else request.volume
 
 
-def _one_line(text: str | None) -> str | None:
+def one_line(text: str | None) -> str | None:
+    """Return a JSON document as one line for a command, or other text unchanged."""
     with suppress(ValueError, RecursionError):
         return text and json.dumps(json.loads(text), ensure_ascii=False)
     return text

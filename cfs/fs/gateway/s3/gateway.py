@@ -202,7 +202,7 @@ class Gateway:
         )
         volume, bucket = split_bucket(bucket)
         namespace = await self._enter(signed, volume, bucket)
-        return operation, S3Request(
+        parsed = S3Request(
             http=watch_upload(checked(operation.name, effective, values), signed),
             query=values,
             bucket=bucket,
@@ -215,6 +215,7 @@ class Gateway:
             volume=volume,
             is_virtual_hosted=path != request.path,
         )
+        return operation, await self.buckets.with_identity(parsed)
 
     async def _enter(self, signed: Signed | None, volume: str, bucket: str) -> Namespace:
         """Return a request's namespace; a signed request waits for its volume's limits."""

@@ -3,6 +3,9 @@
 features    declares this package to the runtime
 api_tokens  the tokens of the admin API and the console
 s3          access keys and bucket settings
+s3_entries  the limits and the names of the entries in that table
+s3_users    users, groups and named policies, which are in the same table
+s3_import   replaces the entries that came from a MinIO
 origins     the origins from which browsers may use all buckets
 oidc        the table of OIDC providers and rules
 oidc_commands  changes that table, and talks to the providers for the consoles

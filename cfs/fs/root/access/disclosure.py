@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from cfs.core.api.gateways import Exports
 from cfs.core.api.oidc import Oidc
 from cfs.core.api.root import GetVolumeKeysReply
-from cfs.core.api.s3 import Access
+from cfs.core.api.s3 import Access, Entries
 from cfs.core.api.secret_holders import OIDC_SECRETS, VOLUME_S3_KEYS, VOLUME_SMB_SECRETS
 from cfs.core.api.volumes import Scope
 from cfs.core.kv import Reader
@@ -34,7 +34,7 @@ def disclosed(reply: GetVolumeKeysReply, role: str, scope: Scope) -> GetVolumeKe
 
 
 def dependents(vault: Vault, state: Reader, volume: int) -> list[str]:
-    """Name the S3 keys and bucket settings, exports, shares, SMB users and OIDC rules of a volume.
+    """Name the entries of a volume in the tables of S3, NFS, SMB and OIDC.
 
     Hold `Vault.changing` to keep further ones from being added.
     """
@@ -43,6 +43,9 @@ def dependents(vault: Vault, state: Reader, volume: int) -> list[str]:
     return [
         *(f"S3 key {key.access}" for key in access.keys if key.volume == volume),
         *(f"S3 bucket {bucket.name}" for bucket in access.buckets if bucket.volume == volume),
+        *(f"S3 user {user.name}" for user in access.users if user.volume == volume),
+        *(f"S3 group {group.name}" for group in access.groups if group.volume == volume),
+        *(f"S3 policy {policy.name}" for policy in access.policies if policy.volume == volume),
         *sorted({f"NFS export {e.path}" for e in exports if e.volume == volume}),
         *(f"SMB share {share.name}" for share in table.shares if share.volume == volume),
         *(f"SMB user {user.name}" for user in table.users if user.volume == volume),
@@ -63,10 +66,12 @@ def protocols_with_volumes(vault: Vault, state: Reader) -> set[str]:
 
 
 def _default_access(access: Access) -> Access:
-    keys = tuple(key for key in access.keys if not key.volume)
-    buckets = tuple(bucket for bucket in access.buckets if not bucket.volume)
+    entries = {
+        name: tuple(entry for entry in getattr(access, name) if not entry.volume)
+        for name in Entries.__struct_fields__
+    }
     oidc = replace(access.oidc, rules=tuple(rule for rule in access.oidc.rules if not rule.volume))
-    return replace(access, keys=keys, buckets=buckets, oidc=oidc)
+    return replace(access, **entries, oidc=oidc)
 
 
 def _for_gateways(access: Access) -> Access:

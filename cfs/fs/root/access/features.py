@@ -16,6 +16,7 @@ from cfs.fs.root.access.origins import ORIGINS
 from cfs.fs.root.access.problems import failures, missing_paths, unserved, without_volumes
 from cfs.fs.root.access.review import Reviews
 from cfs.fs.root.access.s3 import ACCESS, S3Commands
+from cfs.fs.root.access.s3_users import S3UserCommands
 from cfs.fs.root.access.seals import SEAL
 from cfs.fs.root.access.smb import SERVER, SMB, SmbCommands
 from cfs.fs.root.runtime.feature import Feature
@@ -28,6 +29,7 @@ class Access:
     def __init__(self, runtime: Runtime, in_maintenance: Callable[[], frozenset[str]]) -> None:
         replica, vault, entropy = runtime.replica, runtime.vault, runtime.entropy
         s3 = S3Commands(replica=replica, vault=vault, clock=runtime.time, entropy=entropy)
+        users = S3UserCommands(replica=replica, vault=vault, clock=runtime.time, entropy=entropy)
         self.before_poll = s3.before_poll
         self.gateways = gateways = Gateways(replica, vault, in_maintenance)
         nfs = NfsCommands(
@@ -45,6 +47,7 @@ class Access:
             self.reviews.feature,
             Feature(tables=[TOKENS], commands=tokens.table, notes=tokens.problems),
             Feature(tables=[ACCESS, ORIGINS, SEAL], commands=s3.table),
+            Feature(commands=users.table),
             Feature(tables=[OIDC], commands=OidcCommands(replica, vault, entropy).table),
             Feature(tables=[EXPORTS], commands=nfs.table),
             Feature(tables=[SMB, SERVER], commands=smb.table, handlers=smb.handlers),

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from cfs.core.api.cluster import Role
 from cfs.core.api.s3 import Bucket
+from cfs.core.api.s3_users import Group, Policy, User
 from cfs.core.kv import Reader
 from cfs.fs.root.access.api_tokens import TOKENS, StoredToken
 from cfs.fs.root.access.nfs import EXPORTS
@@ -39,12 +40,15 @@ class Rights(NamedTuple):
         return replace(value, **{self.field: tuple(entries)})
 
 
-def _bucket_name(bucket: Bucket) -> str:
-    return f"S3 bucket {bucket.name}" + (f" of volume {bucket.volume}" if bucket.volume else "")
+def _in_volume(kind: str) -> Callable[[Bucket | User | Group | Policy], str]:
+    return lambda one: f"S3 {kind} {one.name}" + (f" of volume {one.volume}" if one.volume else "")
 
 
 S3_KEYS = Rights(ACCESS, "keys", lambda key: f"S3 key {key.access}", "s3 key create")
-S3_BUCKETS = Rights(ACCESS, "buckets", _bucket_name, "s3 bucket set")
+S3_BUCKETS = Rights(ACCESS, "buckets", _in_volume("bucket"), "s3 bucket set")
+S3_USERS = Rights(ACCESS, "users", _in_volume("user"), "s3 user add")
+S3_GROUPS = Rights(ACCESS, "groups", _in_volume("group"), "s3 group add")
+S3_POLICIES = Rights(ACCESS, "policies", _in_volume("policy"), "s3 policy set")
 NFS_EXPORTS = Rights(
     EXPORTS, "exports", lambda one: f"NFS export {one.path} to {one.network}", "nfs export add"
 )
@@ -54,7 +58,10 @@ OIDC_PROVIDERS = Rights(
     OIDC, "providers", lambda one: f"OIDC provider {one.name}", "oidc provider set"
 )
 OIDC_RULES = Rights(OIDC, "rules", lambda rule: f"OIDC rule {rule.name}", "oidc rule add")
-ALL = (S3_KEYS, S3_BUCKETS, NFS_EXPORTS, SMB_SHARES, SMB_USERS, OIDC_PROVIDERS, OIDC_RULES)
+ALL = (
+    *(S3_KEYS, S3_BUCKETS, S3_USERS, S3_GROUPS, S3_POLICIES),
+    *(NFS_EXPORTS, SMB_SHARES, SMB_USERS, OIDC_PROVIDERS, OIDC_RULES),
+)
 
 
 def within_volumes(table: StoredTable[Any], value: Any, volumes: Container[int]) -> Any:

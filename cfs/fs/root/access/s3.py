@@ -1,7 +1,8 @@
 """Administrative commands for S3 keys and bucket settings (`cfs.core.api.admin`).
 
-The table (`cfs.core.api.s3.Access`) is one secret of the root group, wrapped under the master key:
-a msgpack array [1, keys, buckets]. Only the leader changes it, one change at a time.
+The table (`cfs.core.api.s3.Entries`) is one secret of the root group, wrapped under the master key:
+a msgpack array [1, keys, buckets], which from level 13 may go on with users, groups and policies.
+Only the leader changes it, one change at a time.
 
 `Access.private` is a secret of its own, one byte, so that a leader of an older release keeps it
 when it rewrites the table. New clusters are created with it; without it buckets are not private.
@@ -16,14 +17,16 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
-import msgspec
+from msgspec.structs import asdict, replace
 
+from cfs.core import levels
 from cfs.core.api import admin
-from cfs.core.api.s3 import READ, WRITE, Access, Bucket, Key, Seal
+from cfs.core.api.s3 import READ, WRITE, Access, Bucket, Entries, Key, Seal
 from cfs.core.errors import CfsError, Malformed, NotFound, Refused
 from cfs.core.formats import Format
 from cfs.core.kv import Reader
 from cfs.core.root import commands
+from cfs.fs.root.access import s3_entries
 from cfs.fs.root.access.oidc import OIDC
 from cfs.fs.root.access.origins import ORIGINS, Origins, checked_origins
 from cfs.fs.root.access.seals import SEAL, Seals, read_seal
@@ -35,15 +38,12 @@ from cfs.fs.root.runtime.vault import Vault
 from cfs.net.ports import Entropy, WallClock
 
 SECRET_PRIVATE = "s3-private"  # noqa: S105 - a name
-KEYS_MAX = 1000
-"""Maximum number of S3 keys. The table is sent in one message, at about 200 bytes per key."""
 BUCKETS_MAX = 1000
 _FORMAT = Format("the table of S3 access", "gateways that run keep the one they have")
-ACCESS = StoredTable("s3", Access, _FORMAT, inline=("keys", "buckets"))
+ACCESS = StoredTable("s3", Entries, _FORMAT, inline=Entries.__struct_fields__)
+_VALID_S_MAX = 100 * 366 * 86_400
 _ACCESS_CHARACTERS = string.ascii_uppercase + "234567"
 _SECRET_CHARACTERS = string.ascii_letters + string.digits
-_IMPORTED_ACCESS = re.compile(r"[A-Za-z0-9._+@~-]{3,128}")
-"""Matches the ids that every kind of signature and a policy's principal can hold."""
 _BUCKET = re.compile(r"[A-Za-z0-9._-]{1,255}")
 
 
@@ -61,6 +61,7 @@ class S3Commands:
         self.table: Table = {
             admin.S3KeyCreate: self._create_key,
             admin.S3KeyImport: self._import_key,
+            admin.S3KeySet: self._set_key,
             admin.S3KeyRemove: self._remove_key,
             admin.S3KeyList: self._list_keys,
             admin.S3SessionsRevoke: self._revoke_sessions,
@@ -85,41 +86,62 @@ class S3Commands:
     async def _create_key(self, request: admin.S3KeyCreate, _by: str) -> admin.S3Secret:
         access = self._random_string(20, _ACCESS_CHARACTERS)
         secret = self._random_string(40, _SECRET_CHARACTERS)
-        await self._add_key(access=access, secret=secret, **msgspec.structs.asdict(request))
+        await self._add_key(access=access, secret=secret, **asdict(request))
         return admin.S3Secret(access=access, secret=secret)
 
     async def _import_key(self, request: admin.S3KeyImport, _by: str) -> admin.Done:
-        if not _IMPORTED_ACCESS.fullmatch(request.access):
-            raise Malformed(
-                f"{request.access!r} cannot be an access key: use 3 to 128 letters, digits and "
-                "characters of . _ - + @ ~"
-            )
-        if not (8 <= len(request.secret) <= 128 and request.secret.isprintable()):
-            raise Malformed("a secret key must be one line of 8 to 128 characters")
-        await self._add_key(**msgspec.structs.asdict(request))
+        s3_entries.check_key(request.access, request.secret)
+        await self._add_key(**asdict(request))
         return admin.Done()
 
-    async def _add_key(self, volume: str, **fields: Any) -> None:
+    async def _add_key(self, volume: str, policy: str, valid_s: int = 0, **fields: Any) -> None:
         check_grants(fields["grants"])
+        fields |= {"policy": policy and s3_entries.packed(policy), "expires_ms": self._end(valid_s)}
 
         def add(access: Access) -> Access:
             key = Key(volume=number_of(self._replica.state, volume), **fields)
-            if key in (msgspec.structs.replace(other, created_ms=0) for other in access.keys):
+            if key.policy or key.expires_ms:
+                level = self._replica.require().level
+                levels.require(levels.S3_USERS, level, "a key with a policy or a lifetime")
+            if key.s3_user and not any(map(key.belongs_to, access.users)):
+                raise NotFound(f"there is no user {key.user}; see cfs s3 user list")
+            if key in (replace(other, created_ms=0, origin="") for other in access.keys):
                 return access
-            _check_unambiguous(key, access)
-            if len(access.keys) >= KEYS_MAX:
-                raise Refused(f"the limit of {KEYS_MAX} keys is reached; remove some")
-            dated = msgspec.structs.replace(key, created_ms=self._clock.time_ns() // 1_000_000)
-            return msgspec.structs.replace(access, keys=(*access.keys, dated))
+            s3_entries.check_new_key(key, access.keys, access.users)
+            dated = replace(key, created_ms=self._clock.time_ns() // 1_000_000)
+            return replace(access, keys=(*access.keys, dated))
 
         await self._change(add)
+
+    async def _set_key(self, request: admin.S3KeySet, _by: str) -> admin.S3Change:
+        policy, valid_s = request.policy, request.valid_s
+        fields = {
+            "enabled": request.enabled,
+            "policy": policy and s3_entries.packed(policy),
+            "expires_ms": valid_s and self._end(valid_s),
+        }
+        given = {name: value for name, value in fields.items() if value is not None}
+
+        def change(access: Access) -> Access:
+            if all(key.access != request.access for key in access.keys):
+                raise NotFound(f"there is no key {request.access}; see 'cfs s3 key list'")
+            keys = (replace(k, **given) if k.access == request.access else k for k in access.keys)
+            return replace(access, keys=tuple(keys))
+
+        return admin.S3Change(affected=await change_access(self._vault, self._replica, change))
+
+    def _end(self, valid_s: int) -> int:
+        """Return the `expires_ms` of a key with this lifetime. Raises Malformed."""
+        if not 0 <= valid_s <= _VALID_S_MAX:
+            raise Malformed("a key can be valid for up to 100 years, or without an end")
+        return valid_s and self._replica.latest_ms() + 1000 * valid_s
 
     async def _remove_key(self, request: admin.S3KeyRemove, _by: str) -> admin.Done:
         name = request.access
 
         def remove(access: Access) -> Access:
             kept = tuple(key for key in access.keys if key.access != name)
-            return msgspec.structs.replace(access, keys=kept)
+            return replace(access, keys=kept)
 
         await self._change(remove, missing=f"there is no key {name}; see 'cfs s3 key list'")
         return admin.Done()
@@ -143,6 +165,10 @@ class S3Commands:
                     grants=key.grants,
                     created_ms=key.created_ms,
                     volume=name_of(state, key.volume),
+                    s3_user=key.s3_user,
+                    policy=key.policy,
+                    enabled=key.enabled,
+                    expires_ms=key.expires_ms,
                 )
                 for key in keys
             )
@@ -163,7 +189,7 @@ class S3Commands:
             )
             if len(buckets) > BUCKETS_MAX:
                 raise Refused(f"the limit of {BUCKETS_MAX} buckets with settings is reached")
-            return msgspec.structs.replace(access, buckets=tuple(buckets.values()))
+            return replace(access, buckets=tuple(buckets.values()))
 
         await self._change(put)
         return admin.Done()
@@ -174,7 +200,7 @@ class S3Commands:
         def remove(access: Access) -> Access:
             removed = number_of(self._replica.state, request.volume), name
             kept = tuple(b for b in access.buckets if (b.volume, b.name) != removed)
-            return msgspec.structs.replace(access, buckets=kept)
+            return replace(access, buckets=kept)
 
         await self._change(
             remove, missing=f"bucket {name} has no settings; see 'cfs s3 bucket list'"
@@ -196,7 +222,7 @@ class S3Commands:
         return admin.S3Defaults(private=_is_private(self._vault, await self._replica.read()))
 
     async def _set_defaults(self, request: admin.S3DefaultsSet, _by: str) -> admin.S3Defaults:
-        await self._change(lambda access: msgspec.structs.replace(access, private=request.private))
+        await self._change(lambda access: replace(access, private=request.private))
         return admin.S3Defaults(private=request.private)
 
     async def _show_origins(self, _request: admin.S3OriginsShow, _by: str) -> admin.S3Origins:
@@ -204,7 +230,7 @@ class S3Commands:
 
     async def _set_origins(self, request: admin.S3OriginsSet, _by: str) -> admin.S3Origins:
         origins = checked_origins(request.origins)
-        await self._change(lambda access: msgspec.structs.replace(access, origins=origins))
+        await self._change(lambda access: replace(access, origins=origins))
         return admin.S3Origins(origins=origins)
 
     async def _change(self, change: Callable[[Access], Access], *, missing: str = "") -> None:
@@ -212,12 +238,14 @@ class S3Commands:
 
         Raises NotFound with `missing` if nothing changes.
         """
-        async with Stored(ACCESS, self._replica, self._vault).locked():
-            before = read_access(self._vault, self._replica.state)
+
+        def checked(before: Access) -> Access:
             after = change(before)
             if missing and after == before:
                 raise NotFound(missing)
-            await write_access(self._vault, self._replica, after)
+            return after
+
+        await change_access(self._vault, self._replica, checked)
 
     def _random_string(self, length: int, characters: str) -> str:
         """Return a string of uniformly random characters."""
@@ -232,24 +260,19 @@ class S3Commands:
         return word[:length]
 
 
-def _check_unambiguous(key: Key, access: Access) -> None:
-    """Refuse a key whose id is taken, or that a policy could mistake for another user."""
-    if key.access.isdecimal() and int(key.access) < 1 << 32 and int(key.access) != key.uid:
-        raise Refused(f"policies would take the access key {key.access} for a uid; use another id")
-    for other in access.keys:
-        if other.access == key.access:
-            raise Refused(
-                f"the access key {key.access} exists with another secret, user, volume or buckets; "
-                "remove it first with 'cfs s3 key remove'"
-            )
-        if other.volume != key.volume or other.uid == key.uid:
-            continue
-        if key.access == other.user or key.user == other.access:
-            name = key.access if key.access == other.user else key.user
-            raise Refused(
-                f"{name} would name both a user and another user's access key, which policies "
-                "cannot tell apart; use another id, or give the user by uid"
-            )
+async def change_access(
+    vault: Vault, replica: RootReplica, change: Callable[[Access], Access]
+) -> tuple[str, ...]:
+    """Apply a function to the table, and return the ids of the affected keys; durable on return.
+
+    Raises Refused at a limit.
+    """
+    async with Stored(ACCESS, replica, vault).locked():
+        before = read_access(vault, replica.state)
+        after = change(before)
+        s3_entries.check_growth(before, after)
+        await write_access(vault, replica, after)
+    return s3_entries.affected(before, after)
 
 
 async def write_access(vault: Vault, replica: RootReplica, access: Access) -> None:
@@ -257,7 +280,7 @@ async def write_access(vault: Vault, replica: RootReplica, access: Access) -> No
     seal, is_resealed = Stored(SEAL, replica, vault), access.seal != read_seal(vault, replica.state)
     if is_resealed:  # first: the primary may have restored a key that had ended sessions
         await seal.put(Seal())
-    await Stored(ACCESS, replica, vault).put(Access(keys=access.keys, buckets=access.buckets))
+    await Stored(ACCESS, replica, vault).put(Entries.of(access))
     await Stored(ORIGINS, replica, vault).put(Origins(patterns=access.origins))
     await Stored(OIDC, replica, vault).put(access.oidc)
     if access.private != _is_private(vault, replica.state):
@@ -281,8 +304,8 @@ def _is_private(vault: Vault, state: Reader) -> bool:
 
 def read_access(vault: Vault, state: Reader) -> Access:
     """Read and decrypt the S3 access table. Raises Corrupt, Newer."""
-    return msgspec.structs.replace(
-        ACCESS.read(vault, state),
+    return Access(
+        **asdict(ACCESS.read(vault, state)),
         private=_is_private(vault, state),
         origins=ORIGINS.read(vault, state).patterns,
         seal=read_seal(vault, state),

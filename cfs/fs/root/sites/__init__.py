@@ -28,6 +28,7 @@ class_merge   carries the old primary's storage classes over
 limit_merge   carries its quotas, volume limits and snapshot schedules over
 limit_changes  decides which of those are safe
 rights_merge  carries its withdrawals of NFS and SMB rights over
+users_merge   merges the sites' S3 users, groups and policies
 work_files    purges a failback's work files from the trash
 settings      reconciles the sites' settings at failback
 event_texts   the wording of this package's events

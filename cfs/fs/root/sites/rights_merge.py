@@ -34,7 +34,7 @@ def digests(table: StoredTable[Any], value: Any) -> dict[str, bytes]:
     }
     if isinstance(value, smb.Table):
         entries[_DOMAIN] = value.domain
-    return {name: _digest(entry) for name, entry in entries.items()}
+    return {name: digest(entry) for name, entry in entries.items()}
 
 
 def merge(
@@ -50,7 +50,7 @@ def merge(
         there, here = kind.entries(theirs), kind.entries(ours)
         # New entries come last, because they are compared with the merged ones.
         for name in sorted(there.keys() | here.keys(), key=lambda n: (n not in (base or ()), n)):
-            new, now = (_digest(side[name]) if name in side else None for side in (there, here))
+            new, now = (digest(side[name]) if name in side else None for side in (there, here))
             old = None if base is None else base.get(name)
             if new == now or (base is not None and new == old):
                 continue
@@ -59,7 +59,7 @@ def merge(
                 carried.append(f"the {name}, which restricts a wider one, is added")
             elif base is None or old is None or now is None:
                 fact = "lacked it" if new is None else "had other settings" if now else "had it"
-                listed.append(_entry(name, f"the old primary {fact}", kind))
+                listed.append(unmerged(name, f"the old primary {fact}", kind.command))
             elif new is None:
                 del here[name]
                 carried.append(f"the {name} stays removed")
@@ -68,10 +68,12 @@ def merge(
                 carried.append(f"the change of the {name} is carried over")
             else:
                 del here[name]
-                listed.append(_entry(name, "both sites changed it, so it is removed", kind))
+                listed.append(
+                    unmerged(name, "both sites changed it, so it is removed", kind.command)
+                )
         ours = kind.with_entries(ours, here.values())
     before = base.get(_DOMAIN) if base and isinstance(ours, smb.Table) else None
-    if before and _digest(ours.domain) == before != _digest(theirs.domain):
+    if before and digest(ours.domain) == before != digest(theirs.domain):
         ours = replace(ours, domain=theirs.domain)
         carried.append(f"the change of the {_DOMAIN} is carried over")
     return ours, carried, listed
@@ -96,13 +98,15 @@ def _restricts(new: object, entries: Iterable[Any]) -> bool:
     )
 
 
-def _digest(entry: object) -> bytes:
+def digest(entry: object) -> bytes:
+    """Return the value by which a baseline recognizes an entry."""
     return blake2b(b"" if entry is None else levels.pack(entry), digest_size=16).digest()
 
 
-def _entry(name: str, fact: str, kind: rights.Rights) -> UnmergedChange:
+def unmerged(name: str, fact: str, command: str) -> UnmergedChange:
+    """Return the line that lists an entry, with the `cfs` command that would change it."""
     protocol, noun, subject = name.split(" ", 2)
-    reason = f"{fact}; check whether it is wanted, and see cfs {kind.command}"
+    reason = f"{fact}; check whether it is wanted, and see cfs {command}"
     return UnmergedChange(
         path=f"{protocol.lower()}-{noun}:{subject}".encode(), change=SETTING, reason=reason
     )

@@ -6,8 +6,8 @@ group: msgpack of `Baseline`.
 
 An S3 key that either site revoked stays revoked, and a bucket that either site closed to the public
 stays closed. New keys and other changes of buckets are carried over unless they collide. Changes of
-snapshots and the trash are only listed. `rights_merge` handles NFS, SMB and OIDC, and
-`limit_merge` the quotas and schedules.
+snapshots and the trash are only listed. `users_merge` handles S3 users and changed keys,
+`rights_merge` NFS, SMB and OIDC, and `limit_merge` the quotas and schedules.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME
 from cfs.core.kv import Reader
 from cfs.core.root import commands, sites, snapshots, volumes
 from cfs.core.root.restore_review import Review
-from cfs.fs.root.access import rights, s3
+from cfs.fs.root.access import rights, s3, s3_entries
 from cfs.fs.root.access.nfs import EXPORTS
 from cfs.fs.root.access.oidc import OIDC
 from cfs.fs.root.access.review import Reviews
@@ -35,7 +35,7 @@ from cfs.fs.root.access.smb import SMB
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.tables import Stored, StoredTable
 from cfs.fs.root.runtime.vault import Vault
-from cfs.fs.root.sites import rights_merge
+from cfs.fs.root.sites import rights_merge, users_merge
 from cfs.fs.root.sites.link import Link
 from cfs.fs.root.sites.set_aside import SETTING, UnmergedChange
 from cfs.fs.root.sites.volume_merge import list_removals, state_of
@@ -60,7 +60,7 @@ class Baseline(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     buckets: tuple[Bucket, ...]
     records: Records
     rights: Annotated[dict[str, bytes] | None, levels.Since(levels.RECOVERIES)] = None
-    """The digests of the entries of NFS, SMB and OIDC; see `rights_merge`."""
+    """The digests of the entries of the access tables; see `rights_merge` and `users_merge`."""
 
 
 class Outcome(NamedTuple):
@@ -90,9 +90,9 @@ class SettingsMerge:
         review lasts until the failback.
         """
         state = self._replica.state
-        base = _baseline(term, s3.read_access(self._vault, state), sites.shared(state))
+        access = s3.read_access(self._vault, state)
         tables = {table: table.read(self._vault, state) for table in (EXPORTS, SMB, OIDC)}
-        await self._store(base, tables)
+        await self._store(term, access, sites.shared(state), tables)
         await self._reviews.begin(Review.of(_UNREPLICATED, rights.of_protocols(self._vault, state)))
 
     def common(self, term: int) -> Reader | None:
@@ -136,7 +136,7 @@ class SettingsMerge:
                 if commit:
                     await stored.put(merged)
             if commit and merge and base.term:  # a repetition must not undo a later revocation
-                await self._store(_baseline(term, theirs, base.records), tables)
+                await self._store(term, theirs, base.records, tables)
         if commit and base.rights is not None:
             await self._reviews.end(_UNREPLICATED)
         return outcome
@@ -154,11 +154,14 @@ class SettingsMerge:
         baseline = msgspec.msgpack.decode(packed, type=Baseline)
         return baseline if baseline.term == term else None
 
-    async def _store(self, baseline: Baseline, tables: Tables) -> None:
+    async def _store(self, term: int, access: Access, records: Records, tables: Tables) -> None:
+        baseline = _baseline(term, access, records)
         if self._replica.require().level >= levels.RECOVERIES:
             parts = (rights_merge.digests(table, value) for table, value in tables.items())
             digests = {name: digest for part in parts for name, digest in part.items()}
-            baseline = msgspec.structs.replace(baseline, rights=digests)
+            baseline = msgspec.structs.replace(
+                baseline, rights=digests | users_merge.digests(access)
+            )
         blob = self._vault.wrap_named(SECRET, levels.pack(baseline))
         await self._replica.propose(commands.PutSecret(name=SECRET, blob=blob))
 
@@ -173,21 +176,23 @@ def merge_access(
     carried: list[str] = []
     listed: list[UnmergedChange] = []
     merge = merge and bool(base.term)  # an estimate cannot tell a new key from a revoked one
-    keys = {key.access: key for key in ours.keys}
+    users = users_merge.UsersMerge(base.rights, theirs, ours, carried, listed)
+    access, keys = users.users(volumes, adds=merge), {key.access: key for key in ours.keys}
     for name in sorted(keys.keys() & set(base.keys) - {key.access for key in theirs.keys}):
         del keys[name]
         carried.append(f"the S3 key {name} stays revoked")
     for key in theirs.keys:
         if key.access in keys or key.access in base.keys:
             continue
-        if merge and len(keys) < s3.KEYS_MAX and (not key.volume or key.volume in volumes):
+        if merge and len(keys) < s3_entries.KEYS_MAX and (not key.volume or key.volume in volumes):
             keys[key.access] = key
             carried.append(f"the S3 key {key.access} of {key.user} is added")
         else:
             listed.append(_entry(f"s3-key:{key.access}", f"a key of {key.user}", "s3 key create"))
     if theirs.private and not ours.private:
         listed.append(_entry("s3-defaults:private", "private new buckets", "s3 defaults"))
-    access = msgspec.structs.replace(ours, keys=tuple(keys.values()))
+    access = msgspec.structs.replace(access, keys=tuple(keys.values()))
+    access = msgspec.structs.replace(access, keys=users.keys(access))
     return _merge_buckets(base, theirs, Outcome(access, carried, listed), volumes, merge=merge)
 
 

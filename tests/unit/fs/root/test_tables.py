@@ -17,7 +17,8 @@ from cfs.core.api.gateways import Export, Exports
 from cfs.core.api.notifications import Rule, Subscription, Subscriptions
 from cfs.core.api.oidc import Oidc, Provider
 from cfs.core.api.oidc import Rule as OidcRule
-from cfs.core.api.s3 import Access, Bucket, Key, Seal
+from cfs.core.api.s3 import Bucket, Entries, Key, Seal
+from cfs.core.api.s3_users import Group, Policy, User
 from cfs.core.api.smb_domain import Domain
 from cfs.core.errors import Refused
 from cfs.core.kv import MemoryStore
@@ -54,7 +55,7 @@ DESTINATION = catalog.Destination(
 RULE = Rule(target="t", events=("e",), prefix="p", suffix="s", id="i", region="r")
 VALUES = {
     "api-tokens": [TOKEN],
-    "s3": Access(keys=(KEY,), buckets=(Bucket(name="b", path="/p", public=True),)),
+    "s3": Entries(keys=(KEY,), buckets=(Bucket(name="b", path="/p", public=True),)),
     "s3-origins": origins.Origins(patterns=("*",)),
     "api-tokens/oidc": [replace(TOKEN, rule="r", stamp=b"s", subject="7")],
     "oidc": Oidc(
@@ -80,7 +81,16 @@ VALUES = {
             realm="R", name="N", sid="S", computer="C", first_id=1, last_id=2, secrets=b"x"
         ),
     ),
-    "s3/volumes": Access(keys=(replace(KEY, volume=1),), buckets=(Bucket(name="b", volume=1),)),
+    "s3/users": Entries(
+        keys=(replace(KEY, s3_user=True, policy="{}", enabled=False, expires_ms=4, origin="o"),),
+        users=(
+            User(name="u", uid=1, gid=2, gids=(3,), owner=4, groups=("g",), policies=("p",)),
+            User(name="v", volume=1, enabled=False, created_ms=5, origin="o"),
+        ),
+        groups=(Group(name="g", volume=1, policies=("p",), origin="o"),),
+        policies=(Policy(name="p", volume=1, document="{}", origin="o"),),
+    ),
+    "s3/volumes": Entries(keys=(replace(KEY, volume=1),), buckets=(Bucket(name="b", volume=1),)),
     "nfs/volumes": Exports(handle_key=b"k", exports=(replace(EXPORT, volume=1),), volumes_key=b"v"),
     "smb/volumes": smb_api.Table(
         shares=(smb_api.Share(name="s", path="/p", volume=1),),
@@ -198,6 +208,7 @@ def test_a_change_starts_from_a_cancelled_one_that_is_still_in_the_log(name):
     [
         ("attachments", 8),
         *((case, 10) for case in ("seal", "oidc", "api-tokens/oidc")),
+        ("s3/users", 13),
         ("gateways", 4),
         ("gateways/domains", 5),
         *((c, 7) for c in VALUES if c.endswith("/volumes")),

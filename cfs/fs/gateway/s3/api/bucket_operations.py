@@ -5,23 +5,28 @@ from __future__ import annotations
 import base64
 import binascii
 from collections.abc import Callable
-from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from urllib.parse import quote
 
-from cfs.core.errors import Corrupt
+import msgspec
+
+from cfs.core.api.s3 import Key
 from cfs.fs.gateway.s3.api.described_listings import description
 from cfs.fs.gateway.s3.api.new_buckets import DEFAULT_REGION, NewBucket
-from cfs.fs.gateway.s3.auth import canned, policy, publication, session_policy
+from cfs.fs.gateway.s3.auth import added_rules, canned, evaluation, publication
 from cfs.fs.gateway.s3.auth.admitted import Admitted
-from cfs.fs.gateway.s3.auth.authorization import AccessRequest, Authorization
+from cfs.fs.gateway.s3.auth.authorization import Authorization
 from cfs.fs.gateway.s3.auth.condition_keys import value_of
+from cfs.fs.gateway.s3.auth.evaluation import AccessRequest
 from cfs.fs.gateway.s3.auth.namespace import SEPARATOR, Namespace
-from cfs.fs.gateway.s3.auth.users import names_of
+from cfs.fs.gateway.s3.auth.users import key_of_user
+from cfs.fs.gateway.s3.auth.visible_buckets import VisibleBuckets
 from cfs.fs.gateway.s3.objects import locks
 from cfs.fs.gateway.s3.objects.buckets import Buckets
 from cfs.fs.gateway.s3.objects.listing import KEYS_MAX, ListedObject, Lister, ListQuery, Page
 from cfs.fs.gateway.s3.objects.settings import XATTR_BYTES_MAX, BucketConfiguration
+from cfs.fs.gateway.s3.objects.tree import GATEWAY
 from cfs.fs.gateway.s3.protocol.conditions import xml_date
 from cfs.fs.gateway.s3.protocol.documents import Content
 from cfs.fs.gateway.s3.protocol.errors import S3Error
@@ -40,16 +45,14 @@ class BucketOperations:
         self._files = authorization.files
         self._buckets = buckets
         self._lister = lister
+        self._visible = VisibleBuckets(buckets, authorization)
 
     async def list_buckets(self, request: S3Request) -> Response:
         """Handle the S3 `ListBuckets` request."""
         if request.user is None:
             raise S3Error("AccessDenied", "anonymous users cannot list buckets; sign the request")
-        _check_session(request, "*", {request.action})
         prefix, after = request.query.get("prefix", ""), request.query.get("continuation-token", "")
-        buckets = await self._buckets.open_to(
-            request.user, request.access, partial(self._is_granted, request, "ListBucket")
-        )
+        buckets = await self._visible.of(request.user, request.access, partial(value_of, request))
         buckets = [
             candidate
             for candidate in buckets
@@ -81,17 +84,22 @@ class BucketOperations:
         if request.user is None:
             raise S3Error("AccessDenied", "anonymous users cannot create buckets; sign the request")
         body = await Payload(request.http, request.signed).read(XATTR_BYTES_MAX)
-        new = NewBucket.of(self._files, request, request.user, body)
-        _check_session(request, request.bucket, {request.action, *new.actions})
-        name = request.bucket
+        user, name, access = request.user, request.bucket, request.access
+        maker = _owner_for(user, access) if user.s3_user else user
+        new = NewBucket.of(self._files, request, maker, body)
+        for action in sorted({request.action, *new.actions}):
+            intent = AccessRequest(user, b"", action, partial(value_of, request))
+            evaluation.require(name, access, intent)
         try:
-            bucket, made = await self._buckets.create(name, request.user, request.access, new.mode)
+            bucket, made = await self._buckets.create(
+                name, maker, access, new.mode, privileged=user.s3_user
+            )
         except S3Error as error:
             # Applications create their bucket at each start, and expect this answer if it exists.
-            if error.name == "BucketAlreadyExists" and await self._is_granted(
-                request, "CreateBucket", name
+            if error.name == "BucketAlreadyExists" and await self._visible.is_opened(
+                user, access, name, "CreateBucket"
             ):
-                message = f"bucket {name} exists, and its policy lets you use it"
+                message = f"bucket {name} exists, and a policy lets you use it"
                 raise S3Error("BucketAlreadyOwnedByYou", message, BucketName=name) from None
             raise
         await (new.apply if made else new.compare)(self._files, bucket)
@@ -107,38 +115,30 @@ class BucketOperations:
         bucket = await self.open(request, writes=True)
         if await publication.is_published(self._files, request.access, bucket.name, bucket.ino):
             await publication.bind(self._files, request.access.root, bucket.name, bucket.ino)
-        await self._buckets.remove(bucket, request.access)
+        # An S3 user creates and deletes buckets without write permission on the volume's root.
+        remover = replace(bucket, principal=GATEWAY) if bucket.delegated else bucket
+        await self._buckets.remove(remover, request.access)
         return Response(status=204)
 
     async def location(self, request: S3Request) -> Response:
         """Handle the S3 `GetBucketLocation` request."""
         return xml("LocationConstraint", (await self.open(request)).settings.region)
 
-    async def _is_granted(self, request: S3Request, action: str, name: str) -> bool:
-        """Return whether a bucket's policy names the requester for an action."""
-        assert request.user is not None
-        names = names_of(request.user, request.access)
-        with suppress(Corrupt):  # one damaged setting must not fail the list of all buckets
-            text = (await self.settings(name, request.access)).policy
-            return policy.grants_by_name(text, name, action, names)
-        return False
-
     async def _region(self, name: str, access: Namespace) -> str:
         return (await self.settings(name, access)).region or DEFAULT_REGION
 
     async def open(self, request: S3Request, *, writes: bool = False) -> Admitted:
         """Authorize a request and return its bucket. Raises S3Error."""
-        intent = AccessRequest(
-            request.user,
-            request.key,
-            request.action,
-            partial(value_of, request),
-            writes,
-            request.query.get("versionId", ""),
-            _implied(request),
-            request.headers.get("x-amz-expected-bucket-owner"),
-        )
+        intent = _intent(request, writes=writes)
         return await self._authorization.open(request.bucket, request.access, intent)
+
+    async def with_identity(self, request: S3Request) -> S3Request:
+        """Return a request with the user that several sign-on rules give for its bucket."""
+        if request.signed is None or not (request.bucket and added_rules.has_several(request.user)):
+            return request
+        intent = _intent(request, writes=request.http.method not in {"GET", "HEAD"})
+        key = await self._authorization.choose(request.bucket, request.access, intent)
+        return replace(request, signed=replace(request.signed, key=key or request.signed.key))
 
     async def open_source(
         self, request: S3Request, name: str, key: bytes, version: str = ""
@@ -153,6 +153,9 @@ class BucketOperations:
             expected_owner=request.headers.get("x-amz-source-expected-bucket-owner"),
         )
         name = name.removeprefix(request.access.name + SEPARATOR)
+        intent = intent._replace(
+            user=await self._authorization.choose(name, request.access, intent)
+        )
         return await self._authorization.open(name, request.access, intent)
 
     async def body(self, request: S3Request, *, summed: bool = True) -> bytes:
@@ -228,10 +231,24 @@ class BucketOperations:
         return [*contents, *common]
 
 
-def _check_session(request: S3Request, bucket: str, needed: set[str]) -> None:
-    """Apply the session policies to an operation that opens no bucket. Raises AccessDenied."""
-    resource = policy.resource_of(bucket)
-    session_policy.enforce(request.user, resource, needed, partial(value_of, request))
+def _intent(request: S3Request, *, writes: bool) -> AccessRequest:
+    return AccessRequest(
+        request.user,
+        request.key,
+        request.action,
+        partial(value_of, request),
+        writes,
+        request.query.get("versionId", ""),
+        _implied(request),
+        request.headers.get("x-amz-expected-bucket-owner"),
+    )
+
+
+def _owner_for(key: Key, access: Namespace) -> Key:
+    """Return the key of an S3 user with the ids of the owner of that user's new buckets."""
+    uid = access.holder_of(key).user.owner or 0
+    owner = key_of_user(uid, access)
+    return msgspec.structs.replace(key, uid=uid, gid=owner.gid if owner else uid)
 
 
 def _implied(request: S3Request) -> tuple[str, ...]:

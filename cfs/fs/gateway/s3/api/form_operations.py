@@ -67,7 +67,7 @@ class FormOperations:
         )
         http = watch_upload(http, request.signed)
         url = replace(request, key=key).url
-        request = replace(request, http=http, key=key)
+        request = await self._buckets.with_identity(replace(request, http=http, key=key))
         metadata = parse_metadata(headers)
         if "tagging" in fields:
             metadata.tags = read_tags(key_of(fields["tagging"]))

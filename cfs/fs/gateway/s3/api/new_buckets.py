@@ -44,7 +44,8 @@ class NewBucket(NamedTuple):
     def of(cls, files: Files, request: S3Request, user: Key, body: bytes) -> NewBucket:
         """Parse the options of a `CreateBucket` request. Raises S3Error."""
         ownership = request.headers.get("x-amz-object-ownership", "")
-        legacy = not (request.access.private or ownership)
+        private = request.access.private or user.s3_user  # policies open only such a bucket
+        legacy = not (private or ownership)
         if legacy and canned.shares(request.headers):
             raise canned.not_supported()
         acl = (
@@ -60,7 +61,7 @@ class NewBucket(NamedTuple):
         if request.headers.get("x-amz-bucket-object-lock-enabled", "").lower() == "true":
             locks.check_available(files)
             settings |= {"versioning": ENABLED, "lock": LockConfiguration()}
-        default = PRIVATE if request.access.private else None
+        default = PRIVATE if private else None
         return cls(acl or default, acl is not None, {n: v for n, v in settings.items() if v})
 
     @property
@@ -70,7 +71,7 @@ class NewBucket(NamedTuple):
 
     @property
     def actions(self) -> set[str]:
-        """The actions that a session policy must allow besides `CreateBucket`."""
+        """The actions that the policies of an identity must allow besides `CreateBucket`."""
         implied = {action for name, action in _ACTIONS.items() if name in self.settings}
         return implied | ({"PutBucketAcl"} if _shares(self.acl or ()) else set())
 

@@ -65,9 +65,8 @@ class SharingOperations:
                 f"the public access block of bucket {bucket.name} forbids a public policy",
             )
         # Between these two steps the old policy has no author, and so grants less, never more.
-        await write_setting(
-            self._files, bucket, "author", policy.signed(text, bucket.principal.uid)
-        )
+        author = policy.signed(text, bucket.principal.uid, for_owner=bucket.delegated)
+        await write_setting(self._files, bucket, "author", author)
         await write_setting(self._files, bucket, "policy", text)
         return Response(status=204)
 

@@ -16,6 +16,7 @@ from contextlib import suppress
 import msgspec
 import trio
 
+from cfs.core import levels
 from cfs.core.api.oidc import Oidc, Rule
 from cfs.core.api.s3 import Access, Key
 from cfs.core.errors import CfsError, Refused
@@ -24,6 +25,8 @@ from cfs.fs.gateway.s3.auth.namespace import NOWHERE, Namespace, divided
 from cfs.fs.gateway.s3.auth.sessions import TemporaryKey
 from cfs.fs.gateway.served_volumes import ServedVolumes
 from cfs.net.periodic import run_periodically
+from cfs.net.ports import WallClock
+from cfs.net.system import SystemClock
 from cfs.net.workers import Worker
 
 REFRESH_S = 5.0
@@ -47,6 +50,7 @@ class AccessTable:
     """A gateway's cached table of access keys and bucket definitions.
 
     `fetch` reads the table from the root leader, and returns None if that leader lacks S3 support.
+    Keys expire by `clock`, and `level` returns the cluster's feature level.
     """
 
     def __init__(
@@ -54,7 +58,12 @@ class AccessTable:
         fetch: Callable[[], Awaitable[Access | None]],
         groups: Groups | None = None,
         volumes: ServedVolumes | None = None,
+        *,
+        clock: WallClock | None = None,
+        level: Callable[[], int] = levels.newest,
     ) -> None:
+        self._clock = clock or SystemClock()
+        self.level = level
         self.volumes = volumes or ServedVolumes()
         self.namespaces = {DEFAULT_VOLUME: Namespace()}
         """The part of the table that belongs to each volume, by its number."""
@@ -92,8 +101,17 @@ class AccessTable:
         return Namespace(private=private, volume=number, name=volume.name, root=volume.root)
 
     def key(self, access: str) -> Key | None:
-        """Return the access key with this id, if any."""
-        return self._keys.get(access)
+        """Return the access key with this id, unless it or its user is disabled or has ended."""
+        key = self._keys.get(access)
+        if key and key.expires_ms and self._clock.time_ns() >= key.expires_ms * 1_000_000:
+            return None
+        return key
+
+    def _is_enabled(self, key: Key) -> bool:
+        if not key.enabled or key.volume not in self.namespaces:
+            return False
+        holder = self.namespaces[key.volume].active.get(key.user)
+        return not key.s3_user or (holder is not None and key.belongs_to(holder.user))
 
     def rules(self) -> list[Rule]:
         """Return the OIDC rules that give access to a volume of this gateway, in their order."""
@@ -104,15 +122,17 @@ class AccessTable:
         return self._sources.get(name)
 
     async def current(self, key: Key) -> Key:
-        """Return an access key with its user's groups as of the last refresh."""
+        """Return an access key with its policy and its user's groups as of the last refresh."""
+        if (stored := self._keys.get(key.access)) and stored.policy != key.policy:
+            key = msgspec.structs.replace(key, policy=stored.policy)
         if self._groups is None or not key.uid:
             return key
         cache, user = self._current, (key.user, key.uid)
         if user not in cache:
             cache[user] = await self._groups(key)
         groups = cache[user]
-        if groups is not None and isinstance(key, TemporaryKey) and key.session.account:
-            groups = key.session.account.groups(groups)
+        if groups is not None and isinstance(key, TemporaryKey) and key.account:
+            groups = key.account.groups(groups)
         return key if groups in (None, key.groups) else msgspec.structs.replace(key, groups=groups)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -153,13 +173,12 @@ class AccessTable:
                 raise Refused(
                     "the root leader runs a version of cfs without S3: upgrade the metadata nodes"
                 )
-            await self.volumes.learn(
-                {e.volume for each in (table.keys, table.buckets, table.oidc.rules) for e in each}
-            )
+            entries = table.keys, table.buckets, table.users, table.oidc.rules
+            await self.volumes.learn({entry.volume for each in entries for entry in each})
             self._fetched_at, self._loaded = trio.current_time(), self._begun
             self.namespaces, self._current = divided(table, self.volumes), {}
             self._by_name = {one.name: one for one in self.namespaces.values()}
-            self._keys = {key.access: key for key in table.keys if key.volume in self.namespaces}
+            self._keys = {key.access: key for key in table.keys if self._is_enabled(key)}
             self.seal, self.oidc = table.seal.key, table.oidc
             self._sources = {
                 name: (secret, rule)

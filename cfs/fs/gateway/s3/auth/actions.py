@@ -35,6 +35,18 @@ WRITES = frozenset(
     }
 )
 """S3 actions that need write permission on the key's directory."""
+LIST_BUCKETS = "ListAllMyBuckets"
+OF_MINIO = frozenset(
+    {
+        "DeleteBucketCors",
+        "ForceDeleteBucket",
+        "HeadBucket",
+        "ListenNotification",
+        "PutObjectFanOut",
+        "ResetBucketReplicationState",
+    }
+)
+"""Actions that only MinIO has. An identity's policy may name them, and no request needs them."""
 BYPASS = "BypassGovernanceRetention"
 ON_POLICY = frozenset({"GetBucketPolicy", "PutBucketPolicy", "DeleteBucketPolicy"})
 ADMINISTRATIVE = frozenset(

@@ -6,6 +6,7 @@ import errno
 from dataclasses import dataclass
 
 from cfs.core.api.meta import Attr
+from cfs.core.api.s3_users import User
 from cfs.core.errors import FsError
 from cfs.fs.gateway.s3.objects.settings import BucketConfiguration
 from cfs.fs.gateway.s3.objects.tree import Bucket
@@ -31,6 +32,10 @@ class Admitted(Bucket):
     """Whether S3 ACLs have no effect, since neither the cluster nor the bucket enabled them."""
     by_policy: bool = False
     """Whether the request runs with the credentials of the bucket policy's author."""
+    delegated: bool = False
+    """Whether the policies of an S3 user let the request act for the bucket's owner."""
+    undecided: bool = False
+    """Whether nothing is known to allow the request, which is left to the file system's checks."""
     only: int = 0
     """The only inode that an S3 request is authorized for; 0 allows any.
 
@@ -41,6 +46,14 @@ class Admitted(Bucket):
     def is_owner_enforced(self) -> bool:
         """Whether the bucket's owner owns what other users store in it."""
         return self.settings.ownership == ENFORCED
+
+    def is_open_to(self, user: User) -> bool:
+        """Return whether an S3 user's policies can lend the credentials of the bucket's owner.
+
+        They cannot in a directory whose access was never set through S3, such as `/home`.
+        """
+        is_private = self.private or bool(self.settings.ownership)
+        return is_private and user.owner in {None, self.attr.uid}
 
     @property
     def has_acls(self) -> bool:

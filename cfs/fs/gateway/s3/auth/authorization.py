@@ -1,12 +1,13 @@
 """Decides whether a request may access a bucket, and with whose credentials it runs.
 
-1. The limits of the access key, its session policies and every Deny of the bucket's policy apply
-   first.
-2. A request runs with its caller's credentials wherever those suffice. An anonymous one runs as
-   `nobody`, and only where a policy, an ACL or `--public` opens the bucket.
-3. An Allow that names the caller lends the credentials of the policy's author, so it grants at most
-   the author's own access. A policy without a recorded author lends nothing.
-4. An Allow for everybody, `--public` and ACL grants lend the credentials of the author or of the
+1. The limits of the access key and the verdict of all policies (`evaluation`) apply first.
+2. An Allow in the policies of an S3 user lends the credentials of the bucket's owner, if the
+   bucket's access is managed through S3 (`Admitted.is_open_to`).
+3. Otherwise a request runs with its caller's credentials wherever those suffice. An S3 user, and
+   `nobody` for an anonymous request, need a policy, an ACL or `--public` that allows it.
+4. An Allow of the bucket's policy that names the caller lends the credentials of its author, so it
+   grants at most the author's own access. A policy without a recorded author lends nothing.
+5. An Allow for everybody, `--public` and ACL grants lend the credentials of the author or of the
    bucket's owner, within the limits of `guests`.
 
 The file system then checks every step against the chosen credentials.
@@ -16,23 +17,21 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
-from typing import NamedTuple
 
 from cfs.core.api import s3
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
 from cfs.core.meta.access import READ, SEARCH, WRITE, may_enter, permits
-from cfs.fs.client.bucket_settings import PREFIX
-from cfs.fs.gateway.s3.auth import actions, grants, guests, policy, session_policy
+from cfs.fs.gateway.s3.auth import actions, added_rules, evaluation, grants, guests, policy
 from cfs.fs.gateway.s3.auth.admitted import ABSENT, Admitted
-from cfs.fs.gateway.s3.auth.condition_keys import Values
+from cfs.fs.gateway.s3.auth.evaluation import AccessRequest, Permission
 from cfs.fs.gateway.s3.auth.grants import Grants
 from cfs.fs.gateway.s3.auth.namespace import Namespace
 from cfs.fs.gateway.s3.auth.policy import Verdict
 from cfs.fs.gateway.s3.auth.publication import is_published
-from cfs.fs.gateway.s3.auth.sessions import TemporaryKey
-from cfs.fs.gateway.s3.auth.users import key_of_user, names_of, uid_of
+from cfs.fs.gateway.s3.auth.users import key_of_user, uid_of
 from cfs.fs.gateway.s3.objects.buckets import Buckets, principal_of, replaced
 from cfs.fs.gateway.s3.objects.settings import read_settings
 from cfs.fs.gateway.s3.objects.tree import (
@@ -71,45 +70,6 @@ Refresh = Callable[[s3.Key], Awaitable[s3.Key]]
 """Returns an access key with its user's current groups."""
 
 
-class AccessRequest(NamedTuple):
-    """The user, action and key of an S3 request, as input to authorization."""
-
-    user: s3.Key | None
-    """The requester's access key; None for an anonymous request."""
-    key: bytes
-    action: str
-    """The S3 bucket policy action that the request needs.
-
-    It is empty if each key in the request body is authorized later.
-    """
-    values: Values
-    """Looks up the S3 request's value for a policy condition key."""
-    writes: bool = False
-    version: str = ""
-    """The requested object version id, if any."""
-    implied: tuple[str, ...] = ()
-    """The bucket policy actions that an S3 request needs besides its main action."""
-    expected_owner: str | None = None
-
-    @property
-    def needed(self) -> set[str]:
-        """The actions that a bucket policy must allow for this request.
-
-        Tags come with the right to write an object.
-        """
-        implied = set(self.implied) - {"PutObjectTagging"}
-        return {self._of_version(action) for action in (self.action, *implied)}
-
-    @property
-    def actions(self) -> set[str]:
-        """All bucket policy actions of an S3 request; a Deny on any of them refuses it."""
-        plain = {self.action, *self.implied}
-        return plain | {self._of_version(action) for action in plain}
-
-    def _of_version(self, action: str) -> str:
-        return actions.OF_VERSION.get(action, action) if self.version else action
-
-
 class Authorization:
     """Authorizes S3 requests to the buckets of one file system."""
 
@@ -135,44 +95,80 @@ class Authorization:
                 raise
         raise S3Error("AccessDenied", f"bucket {name} is not public; sign the request")
 
-    async def _open(self, name: str, access: Namespace, intent: AccessRequest) -> Admitted:
-        _check_key(name, intent)
+    async def choose(self, name: str, access: Namespace, intent: AccessRequest) -> s3.Key | None:
+        """Return a request's key, with the user that its sign-on rules give for the bucket.
+
+        Of several users, this is the first that may make the request.
+        """
+        key = intent.user
+        if key is None or not added_rules.has_several(key):
+            return key
+        candidates = added_rules.identities_in(key, name, writes=intent.writes)
+        undecided = []
+        for candidate in candidates if len(candidates) > 1 else ():
+            with suppress(S3Error, FsError):  # the request itself meets the error again
+                if not (await self._open(name, access, intent._replace(user=candidate))).undecided:
+                    return candidate
+                undecided.append(candidate)
+        return next(iter((*undecided, *candidates)), key)
+
+    async def find(self, name: str, access: Namespace, user: s3.Key | None) -> Admitted:
+        """Return a bucket with a user's own credentials, before any check. Raises NoSuchBucket."""
         directory = await self._buckets.open(name, access, GATEWAY)
         attr = await self.files.getattr(directory.ino)
         settings = await read_settings(self.files, directory.ino)
         private = grants.XATTR in await self.files.listxattr(directory.ino)
-        bucket = Admitted(
+        return Admitted(
             name,
             directory.ino,
-            principal_of(intent.user),
+            principal_of(user),
             trail=Trail(),
             attr=attr,
             settings=settings,
             private=private,
             legacy=not (access.private or private or settings.ownership),
         )
-        if intent.expected_owner is not None and uid_of(intent.expected_owner, access) != attr.uid:
+
+    async def owner_of(self, attr: Attr, access: Namespace) -> Principal:
+        """Return the credentials of a bucket's owner, with the groups that a key of theirs has."""
+        key = key_of_user(attr.uid, access)
+        if key is not None:
+            return principal_of(await self.refresh(key))
+        return Principal(attr.uid, attr.gid, Caller(attr.uid, attr.gid) if attr.uid else None)
+
+    async def _open(self, name: str, access: Namespace, intent: AccessRequest) -> Admitted:
+        allowed = evaluation.of_identity(name, access, intent) if intent.action else set()
+        _check_grants(name, intent)
+        bucket = await self.find(name, access, intent.user)
+        expected = intent.expected_owner
+        if expected is not None and uid_of(expected, access) != bucket.attr.uid:
             raise S3Error("AccessDenied", f"bucket {name} does not belong to the expected owner")
         if not intent.action:
             return bucket
-        admitted = await self._admit(bucket, access, intent)
+        permission = evaluation.of_bucket(name, bucket.settings, access, intent, allowed)
+        admitted = await self._admit(bucket, access, intent, permission)
         if any(definition.path and definition.name == name for definition in access.buckets):
             # Only a named user passes the directories above the bucket on another's behalf.
-            named = _verdict(bucket, access, intent) is Verdict.NAMED
+            named = admitted.delegated or permission.by_bucket is Verdict.NAMED
             principal = (admitted if named else bucket).principal
             if (await self._buckets.open(name, access, principal)).ino != bucket.ino:
                 raise replaced(name)
-        else:
+        elif not admitted.delegated:
             may_enter(await self.files.getattr(access.root), bucket.principal.caller)
         return admitted
 
-    async def _admit(self, bucket: Admitted, access: Namespace, intent: AccessRequest) -> Admitted:
-        verdict = _verdict(bucket, access, intent)
-        caller = bucket.principal.caller
-        is_owner = intent.user is not None and intent.user.uid == bucket.attr.uid
-        if caller is None or (is_owner and verdict is not Verdict.NAMED):
+    async def _admit(
+        self, bucket: Admitted, access: Namespace, intent: AccessRequest, permission: Permission
+    ) -> Admitted:
+        key, caller = intent.user, bucket.principal.caller
+        if key and permission.by_user and bucket.is_open_to(access.holder_of(key).user):
+            owner = await self.owner_of(bucket.attr, access)
+            return replace(bucket, principal=owner, delegated=True)
+        is_owner = _is_trusted(key, permission) and bucket.principal.uid == bucket.attr.uid
+        if caller is None or (is_owner and permission.by_bucket is not Verdict.NAMED):
             return bucket
-        return await retry_on_enoent(_Decision(self, bucket, access, intent, caller, verdict).make)
+        decision = _Decision(self, bucket, access, intent, caller, permission)
+        return await retry_on_enoent(decision.make)
 
 
 class _Decision:
@@ -185,7 +181,7 @@ class _Decision:
         access: Namespace,
         intent: AccessRequest,
         caller: Caller,
-        verdict: Verdict,
+        permission: Permission,
     ) -> None:
         self._authorization = authorization
         self._files = authorization.files
@@ -194,7 +190,8 @@ class _Decision:
         self._access = access
         self._intent = intent
         self._caller = caller
-        self._verdict = verdict
+        self._verdict = permission.by_bucket
+        self._is_trusted = _is_trusted(intent.user, permission)
         self._uid = None if intent.user is None else intent.user.uid
 
     async def make(self) -> Admitted:
@@ -204,7 +201,7 @@ class _Decision:
         """
         bucket, intent = self._bucket, self._intent
         published = await self._is_published()
-        may_try = intent.user is not None or published or self._verdict is Verdict.EVERYBODY
+        may_try = self._is_trusted or published or self._verdict is Verdict.EVERYBODY
         # A grantee writes as the owner, so that the directories made for keys are the owner's.
         if intent.action in actions.WRITES and (granted := await self._by_acl()):
             return granted
@@ -213,11 +210,16 @@ class _Decision:
         if sponsored := await self._sponsored(published=published):
             return sponsored
         if may_try and await self._file_system_decides():
-            return bucket
+            return replace(bucket, undecided=True)
         if intent.user is None:
             message = f"bucket {bucket.name} is not public; sign the request"
+        elif not self._is_trusted:
+            resource, needed = policy.resource_of(bucket.name, intent.key), sorted(intent.needed)
+            message = evaluation.unpermitted(intent.user, " and ".join(needed), resource)
         else:
             message = f"user {intent.user.user} may not {intent.action} in bucket {bucket.name}"
+            if intent.user.s3_user:
+                message += f": a policy allows it, but not the file permissions of uid {self._uid}"
         raise S3Error("AccessDenied", message)
 
     async def _sponsored(self, *, published: bool) -> Admitted | None:
@@ -371,20 +373,18 @@ class _Decision:
     async def _author(self) -> Principal | None:
         """Return the author of a bucket policy that allows the request.
 
-        The author must still have an access key.
+        The author must still have an access key, unless an S3 user has acted for the owner.
         """
         if self._verdict is Verdict.SILENT:
             return None
+        if policy.is_for_owner(self._bucket.settings, self._bucket.attr.uid):
+            return await self._owner()
         uid = policy.author_of(self._bucket.settings)
         key = None if uid is None else key_of_user(uid, self._access)
         return None if key is None else principal_of(await self._authorization.refresh(key))
 
     async def _owner(self) -> Principal:
-        attr = self._bucket.attr
-        key = key_of_user(attr.uid, self._access)
-        if key is not None:
-            return principal_of(await self._authorization.refresh(key))
-        return Principal(attr.uid, attr.gid, Caller(attr.uid, attr.gid))
+        return await self._authorization.owner_of(self._bucket.attr, self._access)
 
     async def _lookup(self, bucket: Admitted) -> ObjectFile | None:
         intent = self._intent
@@ -398,12 +398,16 @@ class _Decision:
             return None
 
 
-def _check_key(name: str, intent: AccessRequest) -> None:
-    """Enforce an access key's bucket restrictions and session policies. Raises AccessDenied."""
+def _is_trusted(key: s3.Key | None, permission: Permission) -> bool:
+    """Return whether a request may do all that its caller's file permissions allow."""
+    if key is None:
+        return False
+    return not key.s3_user or permission.by_user or permission.by_bucket is Verdict.NAMED
+
+
+def _check_grants(name: str, intent: AccessRequest) -> None:
+    """Enforce an access key's bucket restrictions. Raises AccessDenied."""
     key = intent.user
-    if isinstance(key, TemporaryKey) and intent.action:
-        resource = policy.resource_of(name, intent.key)
-        session_policy.enforce(key, resource, intent.needed, intent.values, intent.actions)
     if key is None or not key.grants:
         return
     granted = key.grants.get(name)
@@ -421,39 +425,3 @@ def limited_key(key: s3.Key, operation: str) -> S3Error:
         f"key {key.access} is limited to some buckets and may not {operation}; use a key that was "
         "made without --read and --write",
     )
-
-
-def _verdict(bucket: Admitted, access: Namespace, intent: AccessRequest) -> Verdict:
-    """Return the bucket policy's verdict on a request. Raises AccessDenied on a Deny.
-
-    The policy of a renamed or copied directory names another bucket. Its intended denials are
-    unknown, so every request is denied except those that read, replace or delete the policy.
-    """
-    text, name = bucket.settings.policy, bucket.name
-    if not text:
-        return Verdict.SILENT
-    names = set() if intent.user is None else names_of(intent.user, access)
-    try:
-        verdicts = {
-            action: policy.evaluate(text, name, intent.key, action, names, intent.values)
-            for action in intent.actions
-        }
-    except S3Error as error:
-        if intent.action in actions.ON_POLICY and intent.user is not None:
-            return Verdict.SILENT
-        message = (
-            f"bucket {name} is blocked by an invalid policy ({error}); replace or delete the policy"
-        )
-        raise S3Error("AccessDenied", message) from None
-    denied = sorted(action for action, verdict in verdicts.items() if verdict is Verdict.DENIED)
-    if denied:
-        message = f"the policy of bucket {name} denies {denied[0]}"
-        if intent.action in actions.ON_POLICY:
-            message += (
-                "; to remove the policy, run as root on a mount: setfattr -x "
-                f"{PREFIX.decode()}policy BUCKET"
-            )
-        raise S3Error("AccessDenied", message)
-    verdict = min(verdicts[action] for action in intent.needed)
-    restricted = bucket.settings.block.restrict and policy.is_public(text, name)
-    return Verdict.SILENT if restricted and verdict is Verdict.EVERYBODY else verdict

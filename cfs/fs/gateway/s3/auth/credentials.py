@@ -16,11 +16,11 @@ from functools import partial
 import msgspec
 
 from cfs.core import levels
-from cfs.core.api.oidc import AHEAD_MS_MAX, Rule, source_secret
+from cfs.core.api.oidc import AHEAD_MS_MAX, source_secret
 from cfs.core.api.s3 import Key
 from cfs.fs.gateway.s3.auth import sessions
 from cfs.fs.gateway.s3.auth.access import AccessTable
-from cfs.fs.gateway.s3.auth.sessions import Ended, Session, TemporaryKey
+from cfs.fs.gateway.s3.auth.sessions import Ended, FurtherRule, Given, Session, TemporaryKey
 from cfs.fs.gateway.s3.auth.signed import Check, Signed
 from cfs.fs.gateway.s3.auth.web_identity import Admission
 from cfs.fs.gateway.s3.protocol.errors import S3Error
@@ -72,7 +72,9 @@ class Credentials:
         seal = self.access.seal
         session = sessions.open_token(seal, token)
         self._check_time(session, 0)
-        return sessions.derive(seal, *self._source(session), session, token)
+        secret, identity, given = self._source(session)
+        key = sessions.derive(seal, secret, identity, session, token)
+        return msgspec.structs.replace(key, given=given) if given else key
 
     def confirm(self, key: Key, grace_ms: int = 0) -> None:
         """Raise S3Error if a key was withdrawn, or expired more than `grace_ms` ago."""
@@ -82,7 +84,8 @@ class Credentials:
             return
         stored = self.access.key(key.access)
         if stored is None or sessions.secret_of(stored) != sessions.secret_of(key):
-            raise S3Error("InvalidAccessKeyId", f"the access key {key.access} was removed")
+            message = f"the access key {key.access} was removed or disabled, or has expired"
+            raise S3Error("InvalidAccessKeyId", message)
 
     async def assume(self, key: Key, name: str, valid_s: int, policy: str) -> TemporaryKey:
         """Issue a temporary key that has at most the rights and the lifetime of another key."""
@@ -95,10 +98,19 @@ class Credentials:
     async def federate(
         self, admission: Admission, name: str, valid_s: int, policy: str
     ) -> TemporaryKey:
-        """Issue a temporary key for the user that a rule has made of a token."""
+        """Issue a temporary key for the users that rules have made of a token."""
         await self._require_seal()
-        provider, rule, account = admission
+        provider, rule, account, others = admission
+        further = tuple(
+            FurtherRule(
+                source=one.rule.name,
+                stamp=sessions.stamp_of(self.access.seal, source_secret(provider, one.rule)),
+                account=None if one.account == account else one.account,
+            )
+            for one in others
+        )
         origin = self._origin(rule.name, source_secret(provider, rule), account)
+        origin = msgspec.structs.replace(origin, further=further)
         return self._issue(origin, name, valid_s, policy)
 
     def _origin(self, source: str, secret: bytes, account: Account | None = None) -> Session:
@@ -137,18 +149,26 @@ class Credentials:
         temporary = self.open(token)
         return temporary if temporary.temporary_access == access else None
 
-    def _source(self, session: Session) -> tuple[bytes, Key]:
-        """Return the secret and the identity of a session's source. Raises Ended."""
-        secret, key = b"", None
+    def _source(self, session: Session) -> tuple[bytes, Key, tuple[Given, ...]]:
+        """Return the secret, the identity and the rules of a session's source. Raises Ended."""
         if session.account is None:
-            if key := self.access.key(session.source):
-                secret = sessions.secret_of(key)
-        elif source := self.access.rule(session.source):
-            secret, key = source[0], _identity(source[1], session.account)
-        stamp = sessions.stamp_of(self.access.seal, secret)
-        if key is None or not hmac.compare_digest(session.stamp, stamp):
-            raise Ended("the session has ended with the key or the rule from which it came")
-        return secret, key
+            key = self.access.key(session.source)
+            if key is None or not self._has_stamp(session.stamp, sessions.secret_of(key)):
+                raise _ended()
+            return sessions.secret_of(key), key, ()
+        secrets, given = [], []
+        for one in (FurtherRule(source=session.source, stamp=session.stamp), *session.further):
+            source = self.access.rule(one.source)
+            if source is None or not self._has_stamp(one.stamp, source[0]):
+                raise _ended()
+            secrets.append(source[0])
+            given.append(Given(source[1], one.account or session.account))
+        if len({one.rule.volume for one in given}) > 1:
+            raise _ended()
+        return secrets[0], given[0].identity(), tuple(given)
+
+    def _has_stamp(self, stamp: bytes, secret: bytes) -> bool:
+        return hmac.compare_digest(stamp, sessions.stamp_of(self.access.seal, secret))
 
     def _check_time(self, session: Session, grace_ms: int) -> None:
         now_ms = self.now_ms()
@@ -164,17 +184,8 @@ class Credentials:
             )
 
 
-def _identity(rule: Rule, account: Account) -> Key:
-    return Key(
-        access=f"oidc:{rule.name}",  # no principal of a policy has a colon
-        secret="",
-        user=account.user,
-        uid=account.uid,
-        gid=account.gid,
-        groups=account.groups(account.own_groups),
-        grants=rule.grants,
-        volume=rule.volume,
-    )
+def _ended() -> Ended:
+    return Ended("the session has ended with the key or the rule from which it came")
 
 
 def timestamp(at_ms: int) -> str:

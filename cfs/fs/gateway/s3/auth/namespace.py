@@ -1,4 +1,4 @@
-"""The S3 namespace of one volume: its root directory, access keys and bucket settings.
+"""The S3 namespace of one volume: its root directory, access keys, users and bucket settings.
 
 A request works in exactly one namespace, so it can name no bucket, user or key of another volume.
 A signature selects the namespace of its access key. Without one, `VOLUME:BUCKET` selects it.
@@ -10,9 +10,13 @@ import re
 from collections import defaultdict
 from collections.abc import Mapping
 
+import msgspec
+
 from cfs.core.api.s3 import Access, Bucket, Key
+from cfs.core.api.s3_users import Attached, User, active_users
 from cfs.core.api.volumes import DEFAULT_NAME
 from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME, ROOT_INO
+from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.served_volumes import ServedVolumes
 
 SEPARATOR = ":"
@@ -27,6 +31,15 @@ class Namespace(Access, frozen=True, kw_only=True):
     volume: int = DEFAULT_VOLUME
     name: str = DEFAULT_NAME
     root: int = ROOT_INO
+    active: dict[str, Attached] = msgspec.field(default_factory=dict)
+    """The S3 users whose keys work, with their policies."""
+
+    def holder_of(self, key: Key) -> Attached:
+        """Return the S3 user to which a key belongs. Raises AccessDenied if it has just ended."""
+        holder = self.active.get(key.user)
+        if holder is None or not key.belongs_to(holder.user):
+            raise S3Error("AccessDenied", f"user {key.user} is disabled or was removed")
+        return holder
 
 
 NOWHERE = Namespace(volume=ALL_VOLUMES, name="", root=0)
@@ -34,15 +47,21 @@ NOWHERE = Namespace(volume=ALL_VOLUMES, name="", root=0)
 
 
 def divided(table: Access, volumes: ServedVolumes) -> dict[int, Namespace]:
-    """Return the namespaces of the default volume, and of those with keys, rules or settings."""
+    """Return the namespaces of the default volume, and of those that the table names."""
     keys: defaultdict[int, list[Key]] = defaultdict(list)
     buckets: defaultdict[int, list[Bucket]] = defaultdict(list)
     for key in table.keys:
         keys[key.volume].append(key)
     for bucket in table.buckets:
         buckets[bucket.volume].append(bucket)
+    users: defaultdict[int, list[User]] = defaultdict(list)
+    active: defaultdict[int, dict[str, Attached]] = defaultdict(dict)
+    for user in table.users:
+        users[user.volume].append(user)
+    for (number, name), attached in active_users(table).items():
+        active[number][name] = attached
     of_rules = (rule.volume for rule in table.oidc.rules)
-    served = filter(None, map(volumes.get, sorted({*keys, *buckets, *of_rules})))
+    served = filter(None, map(volumes.get, sorted({*keys, *buckets, *users, *of_rules})))
     roots = [
         (DEFAULT_VOLUME, DEFAULT_NAME, ROOT_INO),
         *((v.number, v.name, v.root) for v in served),
@@ -53,6 +72,8 @@ def divided(table: Access, volumes: ServedVolumes) -> dict[int, Namespace]:
             buckets=tuple(buckets[number]),
             private=table.private,
             origins=table.origins,
+            users=tuple(users[number]),
+            active=active[number],
             volume=number,
             name=name,
             root=root,

@@ -1,8 +1,8 @@
 """Bucket policies, which extend or restrict the access that file permissions give.
 
-This module parses and evaluates them; `authorization` acts on the verdict, and `policy_checks`
-refuses a new policy that cannot be evaluated. Principals are uids, user names or access keys, as
-`cfs s3 key list` shows them.
+This module parses and evaluates them; `evaluation` adds the policies of identities, and
+`policy_checks` refuses a new policy that cannot be evaluated. Principals are uids, user names or
+access keys, as `cfs s3 key list` shows them.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import msgspec
 from cfs.core.formats import UNREADABLE
 from cfs.fs.gateway.s3.auth.condition_keys import Values
 from cfs.fs.gateway.s3.auth.policy_conditions import Condition, is_like, read_conditions
+from cfs.fs.gateway.s3.auth.policy_syntax import syntax_fault
 from cfs.fs.gateway.s3.auth.policy_variables import LANGUAGE, escaped
 from cfs.fs.gateway.s3.objects.settings import BucketConfiguration, PolicyAuthor
 from cfs.fs.gateway.s3.protocol.errors import S3Error
@@ -51,7 +52,7 @@ class Verdict(IntEnum):
 
 
 class Statement(NamedTuple):
-    """One parsed statement of a bucket policy."""
+    """One parsed statement of a policy."""
 
     allows: bool
     principals: tuple[str, ...]
@@ -62,17 +63,22 @@ class Statement(NamedTuple):
     not_resources: bool
     conditions: tuple[Condition, ...]
 
-    def applies_to(self, names: Iterable[str], action: str, resource: str, values: Values) -> bool:
-        """Return whether the policy statement applies to an S3 request."""
-        return (
-            any(item in self.principals for item in names)
-            and any(matches(item, action.lower()) for item in self.actions) != self.not_actions
-            and any(is_like(resource, item, values) for item in self.resources)
-            != self.not_resources
-            and all(
-                condition.holds(values, if_deferred=self.allows) for condition in self.conditions
-            )
+    def covers(self, action: str) -> bool:
+        """Return whether the statement is about an action, which is given without its `s3:`."""
+        name = f"s3:{action}".lower()
+        return any(matches(item, name) for item in self.actions) != self.not_actions
+
+    def reaches(self, resource: str, values: Values) -> bool:
+        """Return whether a request's resource and condition values fit the statement."""
+        is_named = any(is_like(resource, item, values) for item in self.resources)
+        return is_named != self.not_resources and all(
+            condition.holds(values, if_deferred=self.allows) for condition in self.conditions
         )
+
+    def applies_to(self, names: Iterable[str], action: str, resource: str, values: Values) -> bool:
+        """Return whether the statement of a bucket policy applies to an S3 request."""
+        is_named = any(item in self.principals for item in names)
+        return is_named and self.covers(action) and self.reaches(resource, values)
 
 
 @lru_cache(maxsize=256)
@@ -94,9 +100,8 @@ def written_statements(text: str) -> list[dict[str, Any]]:
         if document.get("Version") != LANGUAGE:
             statements = msgspec.json.decode(escaped(text).encode())["Statement"]
     except (*UNREADABLE, KeyError, TypeError, UnicodeError):
-        raise S3Error(
-            "MalformedPolicy", "a policy must be JSON with a list named Statement"
-        ) from None
+        fault = syntax_fault(text) or "a policy must be JSON with a list named Statement"
+        raise S3Error("MalformedPolicy", fault) from None
     if isinstance(statements, dict):
         statements = [statements]
     if not isinstance(statements, list):
@@ -168,9 +173,7 @@ def evaluate(
 ) -> Verdict:
     """Evaluate a bucket policy for a caller's principal names. Raises MalformedPolicy."""
     resource, statements = resource_of(bucket, key), parse_policy(policy, bucket)
-    matching = [
-        s for s in statements if s.applies_to(("*", *names), f"s3:{action}", resource, values)
-    ]
+    matching = [s for s in statements if s.applies_to(("*", *names), action, resource, values)]
     if any(not statement.allows for statement in matching):
         return Verdict.DENIED
     if any(names.intersection(statement.principals) - {"*"} for statement in matching):
@@ -187,21 +190,27 @@ def grants_by_name(policy: str, bucket: str, action: str, names: set[str]) -> bo
     return any(
         statement.allows
         and statement._replace(conditions=()).applies_to(
-            names - {"*"}, f"s3:{action}", ARN + bucket, lambda _key: None
+            names - {"*"}, action, ARN + bucket, lambda _key: None
         )
         for statement in statements
     )
 
 
-def signed(policy: str, uid: int) -> PolicyAuthor:
+def signed(policy: str, uid: int, *, for_owner: bool = False) -> PolicyAuthor:
     """Return the authorship record of a bucket policy: a uid and the policy's digest."""
-    return PolicyAuthor(uid=uid, sha256=hashlib.sha256(policy.encode()).hexdigest())
+    digest = hashlib.sha256(policy.encode()).hexdigest()
+    return PolicyAuthor(uid=uid, sha256=digest, for_owner=for_owner)
 
 
 def author_of(settings: BucketConfiguration) -> int | None:
     """Return the uid of a bucket policy's author; None if an older release has set the policy."""
     author = settings.author
-    return author.uid if author and author == signed(settings.policy, author.uid) else None
+    return author.uid if author and author.sha256 == signed(settings.policy, 0).sha256 else None
+
+
+def is_for_owner(settings: BucketConfiguration, owner: int) -> bool:
+    """Return whether an S3 user has set a bucket's policy on behalf of its present owner."""
+    return bool(settings.author and settings.author.for_owner) and author_of(settings) == owner
 
 
 def is_public(policy: str, bucket: str) -> bool:

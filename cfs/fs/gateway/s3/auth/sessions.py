@@ -14,9 +14,12 @@ from __future__ import annotations
 import base64
 import hashlib
 import hmac
+from typing import Annotated, NamedTuple
 
 import msgspec
 
+from cfs.core import levels
+from cfs.core.api.oidc import Rule
 from cfs.core.api.s3 import Key
 from cfs.core.errors import CfsError
 from cfs.fs.gateway.s3.protocol.errors import S3Error
@@ -36,6 +39,36 @@ class Ended(S3Error):
         super().__init__("ExpiredToken", f"{reason}; get a new temporary key")
 
 
+class FurtherRule(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """An OIDC rule whose rights add to those of a session's source."""
+
+    source: str
+    stamp: bytes
+    account: Account | None = None
+    """The user that the rule has made of the token; None if it is the session's."""
+
+
+class Given(NamedTuple):
+    """An OIDC rule, and the user that it has made of a token."""
+
+    rule: Rule
+    account: Account
+
+    def identity(self) -> Key:
+        """Return a key without a secret that has the rule's rights."""
+        rule, account = self
+        return Key(
+            access=f"oidc:{rule.name}",  # no principal of a policy has a colon
+            secret="",
+            user=account.user,
+            uid=account.uid,
+            gid=account.gid,
+            groups=account.groups(account.own_groups),
+            grants=rule.grants,
+            volume=rule.volume,
+        )
+
+
 class Session(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The contents of a session token."""
 
@@ -50,6 +83,8 @@ class Session(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """One for each `AssumeRole` in the chain that had one. A request needs all of them."""
     account: Account | None = None
     """The user that an OIDC rule has made of a token."""
+    further: Annotated[tuple[FurtherRule, ...], levels.Since(levels.S3_USERS)] = ()
+    """The other rules that the token has matched. The session ends with any of them."""
 
 
 class TemporaryKey(Key, frozen=True, kw_only=True):
@@ -60,6 +95,10 @@ class TemporaryKey(Key, frozen=True, kw_only=True):
 
     session: Session
     token: str
+    given: tuple[Given, ...] = ()
+    """The OIDC rules of the session, if it came from any; see `added_rules`."""
+    account: Account | None = None
+    """The user of those that the other fields describe."""
 
     @property
     def temporary_access(self) -> str:
@@ -79,7 +118,7 @@ def stamp_of(seal: bytes, secret: bytes) -> bytes:
 
 def seal_session(seal: bytes, session: Session, entropy: Entropy) -> str:
     """Return a new token for a session."""
-    blob = wrapping.wrap(seal, msgspec.msgpack.encode(session), purpose=_PURPOSE, entropy=entropy)
+    blob = wrapping.wrap(seal, levels.pack(session), purpose=_PURPOSE, entropy=entropy)
     return base64.urlsafe_b64encode(blob).decode().rstrip("=")
 
 
@@ -102,4 +141,4 @@ def derive(seal: bytes, secret: bytes, identity: Key, session: Session, token: s
     """Return the temporary key of a token, whose source has this secret and identity."""
     digest = hmac.digest(hmac.digest(seal, b"secret" + secret, "sha256"), token.encode(), "sha256")
     fields = msgspec.structs.asdict(identity) | {"secret": digest.hex()[:40]}
-    return TemporaryKey(**fields, session=session, token=token)
+    return TemporaryKey(**fields, session=session, token=token, account=session.account)

@@ -1,4 +1,4 @@
-"""Users as policies and ACLs name them: by uid, or by the user name of an access key."""
+"""Users as policies and ACLs name them: by uid, or by the name of an S3 user or a key's user."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ def uid_of(name: str, access: Access) -> int | None:
     number = read_decimal(name)
     if number is not None:
         return number if number <= UID_MAX else None
-    return next((key.uid for key in access.keys if key.user == name), None)
+    keyless = next((user.uid for user in access.users if user.name == name), None)
+    return next((key.uid for key in access.keys if key.user == name), keyless)
 
 
 def key_of_user(uid: int, access: Access) -> Key | None:

@@ -125,17 +125,20 @@ class Buckets:
         return buckets
 
     async def create(
-        self, name: str, key: s3.Key, access: Namespace, mode: int
+        self, name: str, key: s3.Key, access: Namespace, mode: int, *, privileged: bool = False
     ) -> tuple[Bucket, bool]:
-        """Return a user's bucket, and whether its directory had to be created. Raises S3Error."""
+        """Return a user's bucket, and whether its directory had to be created. Raises S3Error.
+
+        With `privileged`, the root's permissions do not matter, and any existing bucket is refused.
+        """
         if not _NEW.fullmatch(name):
             raise S3Error(
                 "InvalidBucketName",
                 "a bucket name must have 3 to 63 lower-case letters, digits, dots and hyphens",
             )
-        user = principal_of(key)
+        user = Principal(key.uid, key.gid, None) if privileged else principal_of(key)
         existing = await self._resolve(access, name)
-        if existing is not None and user.caller is not None and existing.attr.uid != user.uid:
+        if existing and (privileged or (user.caller is not None and existing.attr.uid != user.uid)):
             raise S3Error(
                 "BucketAlreadyExists", f"bucket {name} already exists and belongs to another user"
             )

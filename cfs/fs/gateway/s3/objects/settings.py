@@ -74,11 +74,13 @@ class ExpiryRule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """
 
 
-class PolicyAuthor(msgspec.Struct, frozen=True, kw_only=True):
+class PolicyAuthor(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The user who set a bucket policy, with a digest that ties the record to that policy."""
 
     uid: int
     sha256: str
+    for_owner: bool = False
+    """Whether an S3 user has acted for the bucket's owner, who then needs no key (level 13)."""
 
 
 class PublicAccessBlock(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

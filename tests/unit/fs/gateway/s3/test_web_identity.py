@@ -10,8 +10,10 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from cfs.core import levels
 from cfs.core.api.oidc import Oidc, Rule
 from cfs.core.api.s3 import Seal
+from cfs.fs.gateway.s3.auth import web_identity
 from cfs.fs.oidc.issuers import Issuer
 from tests.unit.fs.gateway.s3.served import ANN, BOB
 from tests.unit.fs.gateway.s3.temporary import allow, outcome, policy_of, serve_sts
@@ -86,7 +88,7 @@ def test_a_valid_token_alone_gives_nothing(sts, provider):
         (provider.token(), "admins"),
         (provider.token(), "unknown"),
         (provider.token(), ""),
-        (provider.token(**ANNS | {"name": "root"}), None),
+        (provider.token(**ANNS | {"name": "root", "sub": "8"}), None),
     ):
         assert outcome(federate, sts, token, rule) == "AccessDenied"
 
@@ -206,3 +208,66 @@ def test_boto3_gets_and_refreshes_keys_with_its_own_providers(
     sts.set(oidc=sts.served._table.oidc, seal=Seal(key=bytes(32), term=2))  # as after a failover
     assert may(s3.get_object, bucket, "a")
     assert keys.get_frozen_credentials().access_key != second.access_key
+
+
+def rule_for(name, uid, **more):
+    fields = {"user": str(uid), "uid": uid, "secret": name.encode()}
+    return Rule(name=name, provider="corp", claims=(("groups", name),), **fields | more)
+
+
+def test_the_rights_of_all_matching_rules_add_up(sts, provider):
+    first, second, other = (sts.bucket("f") for _ in range(3))
+    sts.bob.create_bucket(Bucket="bobs-share")
+    rules = (
+        rule_for("readers", ANN.uid, grants={first: "read", second: "read"}),
+        rule_for("nameless", 0, user_claim="missing"),
+        rule_for("elsewhere", ANN.uid, volume=1),
+        rule_for("writers", ANN.uid, grants={second: "write"}),
+        rule_for("bobs", BOB.uid, grants={"bobs-share": "write"}),
+        rule_for("unmatched", ANN.uid),
+    )
+    trust(sts, provider.provider(), rules=rules)
+    token = provider.token(groups=[rule.name for rule in rules[:-1]])
+    keys = federate(sts, token)
+    for s3 in (sts.client(keys), sts.client(sts.assume(keys))):
+        buckets = first, second, "bobs-share", other
+        assert {bucket["Name"] for bucket in s3.list_buckets()["Buckets"]} == set(buckets[:3])
+        assert [may(s3.list_objects_v2, name) for name in buckets] == [True, True, True, False]
+        assert [may(s3.put_object, name, "k") for name in buckets] == [False, True, True, False]
+        assert may(s3.copy_object, "bobs-share", "copy", CopySource=f"{first}/f")
+        assert not may(s3.copy_object, "bobs-share", "copy", CopySource=f"{other}/f")
+        assert not may(s3.delete_bucket_policy, second)
+    assert sts.stat("/bobs-share/copy").uid == BOB.uid
+    assert not may(sts.client(federate(sts, token, "readers")).put_object, second, "k")
+    trust(sts, provider.provider(), rules=rules[:4])
+    assert outcome(sts.client(keys).list_buckets) == "ExpiredToken"
+
+
+def test_rules_for_all_buckets_add_their_users_and_groups(sts, provider):
+    anns, grouped = sts.bucket("f"), sts.bucket("f")
+    sts.bob.create_bucket(Bucket="bobs-own")
+    for path, mode in ((f"/{grouped}", 0o750), (f"/{grouped}/f", 0o640)):
+        sts.change(path, uid=0, gid=77, mode=mode)
+    rules = rule_for("a", BOB.uid), rule_for("b", ANN.uid), rule_for("c", ANN.uid, groups=(77,))
+    trust(sts, provider.provider(), rules=rules)
+    s3 = sts.client(federate(sts, provider.token(groups=["a", "b", "c"])))
+    assert [may(s3.put_object, name, "k") for name in (anns, "bobs-own")] == [True, True]
+    assert may(s3.get_object, grouped, "f")
+    assert not may(s3.put_object, grouped, "k")
+    s3 = sts.client(federate(sts, provider.token(groups=["a", "b"])))
+    assert not may(s3.get_object, grouped, "f")
+
+
+def test_only_the_rules_that_a_token_and_the_level_allow_add_up(sts, provider, monkeypatch):
+    buckets = [sts.bucket() for _ in range(3)]
+    rules = tuple(rule_for(name, ANN.uid, grants={name: "read"}) for name in buckets)
+    trust(sts, provider.provider(), rules=rules)
+
+    def reached():
+        s3 = sts.client(federate(sts, provider.token(groups=buckets)))
+        return [may(s3.list_objects_v2, name) for name in buckets]
+
+    monkeypatch.setattr(web_identity, "FURTHER_BYTES_MAX", 40)
+    assert reached() == [True, True, False]
+    monkeypatch.setattr(sts.served.gateway._access, "level", lambda: levels.S3_USERS - 1)
+    assert reached() == [True, False, False]
