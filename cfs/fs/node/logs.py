@@ -18,17 +18,22 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from cfs.fs.node.configuration import LogSection
+from cfs.net.log import LOG, logfmt
 
 WAIT_S = 0.01
 """How long a caller waits for an idle log, so that a kill right afterwards finds the line."""
+BATCH_S = 0.1
+"""How long the line of a request waits for others. A kill loses these lines."""
+WRITE_BYTES = 16 << 10
+"""The size at which a batch ends, which bounds the excess of a file over its size for rotation."""
 FLUSH_S = 2.0
 QUEUE_BYTES_MAX = 4 << 20
 
 
 class Background(logging.Handler):
-    """Passes records to another handler in a thread, which runs while there are any.
+    """Passes lines to another handler in a thread, which runs while there are any.
 
-    Records that exceed the queue are dropped, and a line says how many.
+    Lines that exceed the queue are dropped, and a line says how many.
     """
 
     def __init__(self, target: logging.Handler) -> None:
@@ -39,56 +44,82 @@ class Background(logging.Handler):
 
     def _reset(self) -> None:
         self._changing = threading.RLock()  # the garbage collector may log while it is held
-        self._queue: deque[tuple[logging.LogRecord, int]] = deque()
+        self._queue: deque[str] = deque()
         self._queued_bytes = self._dropped = 0
-        self._is_fast = True
-        self._idle = threading.Event()
-        self._idle.set()
+        self._is_fast, self._has_thread = True, False
+        self._due = threading.Event()
+        self._written = threading.Event()
+        """Set while no line that was due is left."""
+        self._written.set()
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Queue a record. A critical one is flushed, because the process is about to end."""
-        with self._changing:
-            was_idle, size = self._idle.is_set(), len(str(record.msg))
-            if self._queue and self._queued_bytes + size > QUEUE_BYTES_MAX:
-                self._dropped += 1
-                return
-            self._queue.append((record, size))
-            self._queued_bytes += size
-            self._idle.clear()
-        if was_idle:
-            try:
-                threading.Thread(target=self._write, name="log", daemon=True).start()
-            except RuntimeError:  # the process has run out of threads, or is exiting
-                self._write()
+        """Queue a record as due. A critical one is flushed, because the process is ending."""
+        was_idle = self._written.is_set()
+        self.add(self.format(record), is_due=True)
         if record.levelno >= logging.CRITICAL:
             self.flush()
         elif was_idle and self._is_fast:
-            self._idle.wait(WAIT_S)
+            self._written.wait(WAIT_S)
+
+    def add(self, line: str, *, is_due: bool = False) -> None:
+        """Queue a line. Unless it is due, it waits up to `BATCH_S` for others."""
+        with self._changing:
+            if self._queue and self._queued_bytes + len(line) > QUEUE_BYTES_MAX:
+                self._dropped += 1
+                return
+            self._queue.append(line)
+            self._queued_bytes += len(line)
+            if is_due:
+                self._hurry()
+            if self._has_thread:
+                return
+            self._has_thread = True
+        try:
+            threading.Thread(target=self._write, name="log", daemon=True).start()
+        except RuntimeError:  # the process has run out of threads, or is exiting
+            self._write(waits=False)
 
     def flush(self) -> None:
-        """Wait for the queued records to be written, for a limited time."""
-        self._idle.wait(FLUSH_S)
+        """Wait for the queued lines to be written, for a limited time."""
+        with self._changing:
+            if self._has_thread:
+                self._hurry()
+        self._written.wait(FLUSH_S)
 
-    def _write(self) -> None:
+    def _hurry(self) -> None:
+        self._written.clear()
+        self._due.set()
+
+    def _write(self, *, waits: bool = True) -> None:
         while True:
+            if waits and self._queued_bytes < WRITE_BYTES:
+                self._due.wait(BATCH_S)
             with self._changing:
-                if self._queue:
-                    record, size = self._queue.popleft()
-                    self._queued_bytes -= size
-                elif self._dropped:
-                    record, self._dropped = _loss_of(self._dropped), 0
-                else:
-                    self._idle.set()
+                if not (lines := self._take()):
+                    self._has_thread = False
+                    self._settle()
                     return
             began = time.monotonic()
-            self._target.handle(record)
+            self._target.handle(logging.makeLogRecord({"msg": "\n".join(lines)}))
             self._is_fast = time.monotonic() - began < WAIT_S
+            self._settle()
 
+    def _take(self) -> list[str]:
+        lines, size = [], 0
+        while self._queue and size < WRITE_BYTES:
+            lines.append(self._queue.popleft())
+            size += len(lines[-1])
+        self._queued_bytes -= size
+        if self._dropped and not lines:
+            lines.append(logfmt("warning", "log_lines_dropped", {"count": self._dropped}))
+            self._dropped = 0
+        return lines
 
-def _loss_of(count: int) -> logging.LogRecord:
-    now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
-    line = f"timestamp={now} level=warning event=log_lines_dropped count={count}"
-    return logging.makeLogRecord({"msg": line})
+    def _settle(self) -> None:
+        with self._changing:
+            if not self._queue and not self._dropped:
+                self._due.clear()
+                self._written.set()
 
 
 @contextlib.contextmanager
@@ -121,9 +152,10 @@ def configure(section: LogSection, directory: Path | None = None) -> None:
         handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(logging.Formatter("%(message)s"))
     root = logging.getLogger()
-    root.handlers[:] = [Background(handler)]
+    root.handlers[:] = [background := Background(handler)]
     level = logging.getLevelNamesMapping().get(section.level.upper(), logging.INFO)
     root.setLevel(level)
+    LOG.add_to_batch = background.add if level <= logging.INFO else None
     structlog.configure(
         processors=[
             structlog.processors.add_log_level,

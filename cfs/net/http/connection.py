@@ -253,7 +253,7 @@ class Connection:
     def _log(
         self, request_id: str, method: str, path: str, status: int, seconds: float, **more: object
     ) -> None:
-        log = LOG.info if self._settings.log_level == "info" else LOG.debug
+        log = LOG.frequent if self._settings.log_level == "info" else LOG.debug
         log(
             "http_request",
             service=self._settings.name,

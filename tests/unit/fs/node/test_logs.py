@@ -11,11 +11,12 @@ from cfs.fs.node import logs
 class Disk(logging.Handler):
     def __init__(self):
         super().__init__()
-        self.lines, self.works = [], threading.Event()
+        self.lines, self.writes, self.works = [], 0, threading.Event()
 
     def emit(self, record):
         assert self.works.wait(60)
-        self.lines.append(record.getMessage())
+        self.writes += 1
+        self.lines += record.getMessage().splitlines()
 
 
 def test_a_hung_log_keeps_what_fits_and_counts_the_rest(monkeypatch):
@@ -30,8 +31,36 @@ def test_a_hung_log_keeps_what_fits_and_counts_the_rest(monkeypatch):
     log.flush()
     *kept, loss = disk.lines
     assert kept == sorted(kept)
-    assert len(kept) in (10, 11), "one may have left the queue"
+    assert 10 <= len(kept) <= 20, "one batch may have left the queue"
     assert loss.endswith(f"event=log_lines_dropped count={100 - len(kept)}")
+
+
+def test_frequent_lines_share_one_write_and_precede_a_later_event(monkeypatch):
+    monkeypatch.setattr(logs, "BATCH_S", 600)
+    monkeypatch.setattr(logs, "WAIT_S", 60)
+    disk = Disk()
+    disk.works.set()
+    log = logs.Background(disk)
+    for number in range(100):
+        log.add(str(number))
+    assert disk.lines == []
+    log.handle(logging.makeLogRecord({"msg": "event", "levelno": logging.INFO}))
+    assert (disk.lines, disk.writes) == ([*map(str, range(100)), "event"], 1)
+
+
+def test_a_frequent_line_reads_like_any_other_and_is_written_at_the_exit():
+    program = """if True:
+        from cfs.fs.node import logs
+        logs.BATCH_S = 600
+        logs.FLUSH_S = 60
+        logs.configure(logs.LogSection())
+        for log in (logs.LOG.info, logs.LOG.frequent):
+            log("request", path='/a b="c"\\\\\\nlevel=error', plain="/a\\\\b", ms=0.5)
+    """
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
+    (stamp, ordinary), (later, frequent) = (x.split(b" ", 1) for x in done.stderr.splitlines())
+    assert frequent == ordinary
+    assert stamp[:12] == later[:12] == b"timestamp=20"
 
 
 def test_a_process_and_its_child_log_everything_and_may_open_many_files():
