@@ -235,20 +235,32 @@ class Delegations:
             return None
         if inode.taking is None:
             inode.taking = FifoLock()
+        # Waiting tasks share one attempt. Each further attempt would take the lease back from
+        # the next client for a single operation.
+        is_first = not inode.taking.taken
         inode.refs += 1
         try:
-            async with inode.taking:
-                if (shared := self._turns.shared.get(ino)) is not None:
-                    await self._take_turn(inode, shared, deadline)
-                    return self.local_directory(ino)
-                if self.owned(ino) is None and not await self.entries.acquire_batch(ino, deadline):
-                    await self._ownership.request_write(inode, self._adopt, deadline)
-                await self._complete(inode, deadline)
+            await inode.taking.acquire()
+            try:
+                if is_first:
+                    await self._attempt(inode, deadline)
+            finally:
+                inode.taking.release()
         except CfsError as error:
             LOG.debug("delegation_not_taken", ino=ino, error=str(error))
         finally:
             inode.refs -= 1
         return self.local_directory(ino)
+
+    async def _attempt(self, inode: Inode, deadline: float) -> None:
+        await trio.lowlevel.checkpoint()
+        ino = inode.ino
+        if (shared := self._turns.shared.get(ino)) is not None:
+            await self._take_turn(inode, shared, deadline)
+            return
+        if self.owned(ino) is None and not await self.entries.acquire_batch(ino, deadline):
+            await self._ownership.request_write(inode, self._adopt, deadline)
+        await self._complete(inode, deadline)
 
     async def _take_turn(self, inode: Inode, shared: Shared, deadline: float) -> None:
         if (recall := inode.recall) is not None:
