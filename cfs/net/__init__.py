@@ -5,6 +5,7 @@ frame         the wire format of a message: header, msgpack, payload
 hello         version negotiation at the start of a connection
 handlers      the dispatch table of this process's RPC methods
 tasks         concurrent tasks that raise one error instead of a group
+keyed_locks   locks that exist only while they are used
 retry         repeats a call until it succeeds, or until a listing ends
 periodic      the loop that runs periodic background workers
 supervision   keeps the failure of a background task from ending its node

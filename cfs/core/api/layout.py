@@ -16,12 +16,16 @@ class Layouts(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     length: int
     xattr: bytes = b""
     """The name of an extended attribute to return for each file."""
+    lease: bool = True
+    """Whether to grant READ leases; an older leader always does."""
+    all_xattrs: bool = False
+    """As `Lookup.xattrs`, for each file."""
 
 
 class LayoutsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The extent maps of those requested files that could be read without waiting.
 
-    They come with READ leases, up to a size limit.
+    They come with any requested leases, up to a size limit.
     """
 
     layouts: tuple[LayoutReply, ...]

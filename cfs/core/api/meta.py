@@ -58,7 +58,7 @@ from cfs.core.api.session import RenewReply as RenewReply
 from cfs.core.api.xattr import GetXattr as GetXattr
 from cfs.core.api.xattr import ListXattr as ListXattr
 from cfs.core.api.xattr import XattrReply as XattrReply
-from cfs.core.levels import LAST_WRITERS, NOTIFICATIONS, Since
+from cfs.core.levels import LAST_WRITERS, NOTIFICATIONS, WHOLE_FILES, Since
 
 
 class Lease(enum.IntEnum):
@@ -289,6 +289,37 @@ class Commit(Op, frozen=True, kw_only=True, tag="commit"):
     ctime_ns: int | None = None
 
 
+class Store(Op, frozen=True, kw_only=True, tag="store"):
+    """Create a regular file with its data and attributes, replacing any file of that name.
+
+    `caller` needs the permissions for a rename to that name. It does not restrict the owner, mode
+    or attributes, which the sender has decided. The file gets no ACL from its directory, and no
+    lease is granted. Its data version is 2, or 1 without extents. Raises ENOENT, EISDIR, ESTALE,
+    EDQUOT, Condemned, and EXDEV if the replaced file or `kept_as` is in another shard.
+    """
+
+    LEVEL: ClassVar[int] = WHOLE_FILES
+
+    parent: int
+    name: bytes
+    ino: int
+    """The new file's number, from `ReserveInos` in this shard."""
+    mode: int
+    """The nine permission bits."""
+    uid: int
+    gid: int
+    xattrs: tuple[tuple[bytes, bytes], ...] = ()
+    extents: tuple[Extent, ...] = ()
+    mtime_ns: int | None = None
+    kept_as: tuple[int, bytes] | None = None
+    """A directory and a name that the replaced file gets first, unless that name is taken."""
+    replaces: int = -1
+    """As in `Rename`, like the remaining fields."""
+    caller: Caller | None = None
+    keeps_versions: bool = False
+    cause: int = 0
+
+
 class Protect(Op, frozen=True, kw_only=True, tag="protect"):
     """Change an inode's chattr flags, retention or legal hold, and update its ctime.
 
@@ -339,6 +370,7 @@ ClientOp: TypeAlias = (
     | SetExempt
     | UnlockHosts
     | Refusal
+    | Store
 )
 """The union of all metadata-changing operations that a client can send.
 
@@ -395,6 +427,7 @@ class OpResult(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     Create, Link    the inode, the directory
     Unlink, Rmdir   the removed inode with its new nlink, the directory
     Rename          the moved inode, the old and new directories, the replaced inode if any
+    Store           the inode, the directory, the replaced inode and its new directory if any
     others          the inode
 
     A cross-shard operation returns none if it had nothing to do or its driver died. It has still
@@ -460,6 +493,8 @@ class Lookup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Also return up to this many of the entries that follow in a listing (level 7)."""
     entry_only: bool = False
     """Whether `lease` leaves out the directory (level 8)."""
+    xattrs: bool = False
+    """Also return the inode's extended attributes, if they are few; an older leader does not."""
 
 
 class LookupReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -477,6 +512,8 @@ class LookupReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     layout: LayoutReply | None = None
     following: tuple[DirectoryEntry, ...] = ()
     """Some of the entries that follow, each with attributes and a READ lease on its inode."""
+    xattrs: dict[bytes, bytes] | None = None
+    """All extended attributes of the inode, if they come with its lease."""
 
 
 class GetAttr(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -568,6 +605,8 @@ class LayoutReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     extents: tuple[Extent, ...]
     end: int
     lease: int
+    xattrs: dict[bytes, bytes] | None = None
+    """As in `LookupReply`."""
 
 
 class StatFs(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -22,6 +22,8 @@ class ListXattr(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     session: int
     ino: int
     snapshot: int = 0
+    values: bool = False
+    """Whether to return their values too, as for `Lookup.xattrs`, instead of `bare`."""
 
 
 class XattrReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -35,3 +37,4 @@ class XattrReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     value: bytes = b""
     names: tuple[bytes, ...] = ()
     bare: tuple[int, int] = (1, 0)
+    values: dict[bytes, bytes] | None = None

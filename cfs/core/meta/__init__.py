@@ -38,6 +38,7 @@ sessions           exactly-once operations and their stored replies
 last_writer        the session that has last changed a file's data
 namespace          create, unlink, rmdir, link, unnamed files
 renaming           rename within the shard
+whole_files        stores a complete file in one operation
 annexes            hidden subdirectories for gateway state
 entries            directory entry storage
 name_index         the entries of a large directory in the order of S3 keys

@@ -16,6 +16,7 @@ from cfs.core.api.meta import (
     MakeOrphan,
     SetAttr,
     SetXattr,
+    Store,
 )
 from cfs.core.api.quota import GROUP, USER, VOLUME, Charge, Domain
 from cfs.core.kv import Reader
@@ -35,6 +36,17 @@ def of_new(kv: Reader, op: Create | MakeOrphan, sums: Sums) -> None:
         length = len(op.target) if isinstance(op, Create) else 0
         length += 2 * len(parent.default_acl) if parent.volume else 0
         _add(sums, quota.domains_of(parent.project, op.uid, gid, parent.volume), length, 1)
+
+
+def of_store(kv: Reader, op: Store, sums: Sums) -> None:
+    """Add a complete new file to the quota estimate."""
+    parent = _inode(kv, op.parent)
+    if parent is not None:
+        size = op.extents[-1].offset + op.extents[-1].length if op.extents else 0
+        _add(sums, quota.domains_of(parent.project, op.uid, op.gid, parent.volume), size, 1)
+        if parent.volume:
+            size = sum(xattrs.stored_bytes(name, value) for name, value in op.xattrs)
+            _add(sums, (Domain(VOLUME, parent.volume),), size, op.kept_as is not None)
 
 
 def of_annex(kv: Reader, op: MakeAnnex, sums: Sums) -> None:

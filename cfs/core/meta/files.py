@@ -53,6 +53,11 @@ def commit(draft: Draft, session: int, op: Commit) -> tuple[Attr, ...]:
     inode = regular(draft, op.ino)
     if leases.holder(draft, op.ino) != session:
         raise FsError(errno.ESTALE, f"session {session} does not hold WRITE on inode {op.ino}")
+    return (write(draft, session, inode, op),)
+
+
+def write(draft: Draft, session: int, inode: Inode, op: Commit) -> Attr:
+    """Apply a commit to a regular file that no other session can write. Raises as `commit`."""
     end = _check(op.extents)
     protection.check_write(op.ino, inode.protection, appends=True)
     size = max(inode.size, end, op.size or 0)
@@ -65,7 +70,7 @@ def commit(draft: Draft, session: int, op: Commit) -> tuple[Attr, ...]:
     inode = trimming.trim_for_growth(draft, op.ino, inode, size)
     new = op.extents if inode.protection is None else _appended(op.extents, inode.size)
     tiles = [_to_stored(draft, op.ino, extent) for extent in new]
-    return (write_extents(draft, session, op.ino, inode, tiles, size, op.mtime_ns, op.ctime_ns),)
+    return write_extents(draft, session, op.ino, inode, tiles, size, op.mtime_ns, op.ctime_ns)
 
 
 def write_extents(

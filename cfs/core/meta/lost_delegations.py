@@ -37,6 +37,7 @@ from cfs.core.api.meta import (
     Rmdir,
     SetAttr,
     SetXattr,
+    Store,
     Unlink,
 )
 from cfs.core.errors import FsError
@@ -61,7 +62,7 @@ _ANY_ATTRIBUTE = b"/attribute"
 _LINKS = b"/links"
 _SETTERS = frozenset({SetAttr, SetXattr, RemoveXattr})
 _REMOVALS = frozenset({Unlink, Rmdir, Rename})
-_OBSERVED = _SETTERS | _REMOVALS | {Link}
+_OBSERVED = _SETTERS | _REMOVALS | {Link, Store}
 _COMPARED = ("mode", "uid", "gid", "acl", "default_acl", "size", "mtime_ns")
 _CHANGE = access.WRITE | access.SEARCH
 

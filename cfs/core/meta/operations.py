@@ -42,6 +42,7 @@ from cfs.core.api.meta import (
     SetAttr,
     SetExempt,
     SetXattr,
+    Store,
     SuspendLeases,
     Unlink,
 )
@@ -61,6 +62,7 @@ from cfs.core.meta import (
     namespace,
     protection,
     renaming,
+    whole_files,
     xattrs,
 )
 from cfs.core.meta.draft import Draft
@@ -147,6 +149,14 @@ def _both_names(op: Rename) -> tuple[Name, ...]:
     return ((op.parent, op.name), (op.new_parent, op.new_name))
 
 
+def _store_names(op: Store) -> tuple[Name, ...]:
+    return _name(op) if op.kept_as is None else (*_name(op), op.kept_as)
+
+
+def _store_parents(op: Store) -> tuple[int, ...]:
+    return tuple(parent for parent, _ in _store_names(op))
+
+
 def _entry(op: Any) -> tuple[int, ...]:
     return (op.parent, op.ino) if op.ino else (op.parent,)
 
@@ -172,7 +182,7 @@ def _has_inode(op: Any, result: OpResult, _shard: int) -> bool:
     return bool(result.attrs and result.attrs[0].ino == op.ino)
 
 
-def _has_both_files(op: CopyRange, result: OpResult, shard: int) -> bool:
+def _has_two_inodes(op: CopyRange | Store, result: OpResult, shard: int) -> bool:
     return len(result.attrs) > 1 and _has_inode(op, result, shard)
 
 
@@ -182,6 +192,15 @@ def _has_entry(_op: Create, result: OpResult, _shard: int) -> bool:
     It has those of both inode and directory, or (cross-shard) neither.
     """
     return len(result.attrs) != 1
+
+
+def _extents_weight(op: Commit | Store) -> int:
+    return sum(WEIGHT + len(extent.inline) for extent in op.extents)
+
+
+def _store_weight(op: Store) -> int:
+    pairs = sum(len(name) + len(value) for name, value in op.xattrs)
+    return _weight(op) + _extents_weight(op) + pairs
 
 
 def _has_orphan(_op: MakeOrphan, result: OpResult, _shard: int) -> bool:
@@ -274,7 +293,19 @@ OPERATIONS: dict[type[Any], Operation] = {
         _always,
         changes=_ino,
         estimate_quota=estimates.of_commit,
-        weight=lambda op: sum(WEIGHT + len(extent.inline) for extent in op.extents),
+        weight=_extents_weight,
+    ),
+    Store: Operation(
+        whole_files.store,
+        lambda op: (op.ino, *_store_parents(op)),
+        reaches=_store_parents,
+        tenants=_always,
+        names=_store_names,
+        leads=_name,
+        ends=lambda op: _name(op) if op.replaces else (),
+        estimate_quota=estimates.of_store,
+        weight=_store_weight,
+        is_answer=_has_two_inodes,
     ),
     CopyRange: Operation(
         copying.copy,
@@ -283,7 +314,7 @@ OPERATIONS: dict[type[Any], Operation] = {
         tenants=_always,
         changes=_ino,
         estimate_quota=estimates.of_copy,
-        is_answer=_has_both_files,
+        is_answer=_has_two_inodes,
     ),
     MakeOrphan: Operation(
         namespace.make_orphan,

@@ -58,6 +58,9 @@ def observe(draft: Draft, session: int, op: meta.ClientOp, attrs: tuple[Attr, ..
         if before is not None and before.data_version != attrs[0].data_version:
             announcing.written(draft, session, op.ino)
         return
+    if isinstance(op, meta.Store) and op.kept_as is not None and len(attrs) > 3:
+        kept = meta.Link(ino=attrs[2].ino, parent=op.kept_as[0], name=op.kept_as[1], cause=op.cause)
+        observe(draft, session, kept, attrs[2:])
     changes = list(_changed_entries(draft, op, attrs))
     for step in relinks(changes, lambda ino: places.read(draft, ino), getattr(op, "cause", 0)):
         tree_walks.relink(draft, session, step)
@@ -105,6 +108,8 @@ def _changed_entries(
     match op:
         case meta.Create() | meta.Link() | meta.MakeAnnex():
             yield _attach(op.parent, op.name, attrs[0], 0)
+        case meta.Store():
+            yield _attach(op.parent, op.name, attrs[0], attrs[2].ino if len(attrs) > 2 else 0)
         case meta.Unlink() | meta.Rmdir():
             yield Detach(parent=op.parent, name=op.name, ino=attrs[0].ino)
         case meta.Rename():

@@ -10,6 +10,7 @@ attributes      setattr, extended attributes and statfs
 description     attributes of many files at once, for S3 object listings
 sorted_names    a large directory in the order of S3 keys
 contents        opening, writing, syncing and closing files
+whole_files     stores a small file with one operation
 reader          reading files, and readahead
 loans           lends the extents of open files to the native engine
 bursts          lets the native engine append to a file's fsync journal

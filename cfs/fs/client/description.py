@@ -1,7 +1,7 @@
 """Fetches the attributes and one xattr of many files at once, for S3 object listings.
 
 This avoids one round trip per file. Cached files are not requested. Files that the shard omits from
-the batch reply are fetched individually.
+the batch reply are fetched individually. No leases are taken, because few listed files are used.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from cfs.core.api.layout import Layouts, LayoutsReply
-from cfs.core.api.meta import Attr, Lease
+from cfs.core.api.meta import Attr
 from cfs.core.api.methods import META_LAYOUTS
 from cfs.core.errors import suppress_errno
 from cfs.core.ids import Ino, shard_of
@@ -39,7 +39,9 @@ async def describe(files: Files, inos: Iterable[int], name: bytes) -> dict[int, 
     by_shard: defaultdict[int, list[int]] = defaultdict(list)
     singles: list[int] = []
     for ino in inos:
-        if ino >= SNAPSHOT_BIT or _is_local(files, ino, name):
+        if (cached := _cached(files, ino, name)) is not None:
+            results[ino] = cached
+        elif ino >= SNAPSHOT_BIT or _has_local_changes(files, ino):
             singles.append(ino)
         else:
             by_shard[shard_of(Ino(ino))].append(ino)
@@ -65,36 +67,31 @@ async def describe(files: Files, inos: Iterable[int], name: bytes) -> dict[int, 
     return results
 
 
-def _is_local(files: Files, ino: int, name: bytes) -> bool:
-    """Return whether a file's attributes and an xattr should come from the client's own state.
+def _cached(files: Files, ino: int, name: bytes) -> FileDescription | None:
+    inode = files.client.inodes.get(ino)
+    if inode is None or inode.xattr_names is None or (attr := files.try_getattr(ino)) is None:
+        return None
+    is_known = name in inode.xattrs or name not in inode.xattr_names
+    return FileDescription(attr, inode.xattrs.get(name)) if is_known else None
 
-    That is so if the file has local state, or if both are cached.
-    """
-    client = files.client
-    inode = client.inodes.get(ino)
-    if inode is None:
-        return False
-    if inode.pending is not None or inode.file is not None:
-        return True
-    if inode.xattr_names is None or not client.cache.leased(inode):
-        return False
-    return name not in inode.xattr_names or name in inode.xattrs
+
+def _has_local_changes(files: Files, ino: int) -> bool:
+    inode = files.client.inodes.get(ino)
+    return inode is not None and (inode.pending is not None or inode.file is not None)
 
 
 async def _fetch(
     files: Files, shard: int, inos: list[int], name: bytes
 ) -> dict[int, FileDescription]:
     client = files.client
-    results: dict[int, FileDescription] = {}
-    with client.replies.request() as token:
-        request = Layouts(
-            shard=shard, session=client.session.id, inos=tuple(inos), length=0, xattr=name
-        )
-        reply: LayoutsReply = await client.session.read(
-            shard, META_LAYOUTS, request, deadline=client.deadline()
-        )
-        for layout, value in zip(reply.layouts, reply.xattrs or (), strict=False):
-            client.cache.store_attr(layout.attr, layout.lease & Lease.READ, token)
-            if not files.outdated(layout.attr):
-                results[layout.attr.ino] = FileDescription(files.view(layout.attr), value)
-    return results
+    request = Layouts(
+        shard=shard, session=client.session.id, inos=tuple(inos), length=0, xattr=name, lease=False
+    )
+    reply: LayoutsReply = await client.session.read(
+        shard, META_LAYOUTS, request, deadline=client.deadline()
+    )
+    return {
+        layout.attr.ino: FileDescription(files.view(layout.attr), value)
+        for layout, value in zip(reply.layouts, reply.xattrs or (), strict=False)
+        if not files.outdated(layout.attr)
+    }

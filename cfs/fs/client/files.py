@@ -46,6 +46,7 @@ from cfs.fs.client.snapshot_view import Naming
 from cfs.fs.client.snapshots import Snapshots
 from cfs.fs.client.trash import Trash
 from cfs.fs.client.trees import Trees
+from cfs.fs.client.whole_files import WholeFiles
 from cfs.fs.data.native_reader import NativeReader
 from cfs.net.pacer import Pacer
 from cfs.net.ports import EagerCalls, WallClock
@@ -105,6 +106,7 @@ class Files:
         self.annexes.names, self.annexes.directories = names, directories
         locks = self._locks = Locking(client, handles)
         self.host_locks = HostLocks(client)
+        self.whole_files = WholeFiles(client, names)
         retention = self.retention = Protections(client, names)
         attributes = self.attributes = Attributes(client, names, locks, snapshots, retention)
         reader = self._reader = Reader(client, names, handles, snapshots)

@@ -207,6 +207,7 @@ class Names:
                 layout=intents.layout_bytes() if compound else 0,
                 following=intents.following(client.inodes.get(parent), name) if compound else 0,
                 entry_only=client.busy_directories.looking_up(parent),
+                xattrs=client.xattr_names.is_eager,
             )
             reply: meta.LookupReply = await client.session.read(
                 shard, META_LOOKUP, request, deadline=client.deadline()
@@ -226,6 +227,8 @@ class Names:
                 self.store_file(parent, found, modes, token, None if leased else changes)
             if reply.layout is not None:
                 client.layouts.store(reply.layout, parent, token)
+            if entry.attr is not None:
+                client.xattr_names.store_all(entry.attr, reply.xattrs, token)
         attr = entry.attr
         self._fetched(attr)
         if attr is not None and attr.size and entry.kind == stat.S_IFREG:
@@ -636,6 +639,33 @@ class Names:
         op = meta.Link(ino=ino, parent=parent, name=name, caller=caller)
         attr = self.client.local.try_link(op)
         return None if attr is None else self.view(attr)
+
+    async def store(self, op: meta.Store) -> Attr:
+        """Send the operation that stores a complete file; see `whole_files`."""
+        client, parent, name = self.client, op.parent, op.name
+        op = replace(op, keeps_versions=self._keeps_versions(), cause=current_cause(client))
+
+        async def send(target: int, *, exactly: bool) -> tuple[Attr, ...]:
+            sent = replace(op, replaces=target) if exactly else op
+            with client.replies.request() as token:
+                shard, deadline = shard_of(Ino(parent)), client.deadline()
+                at, result = await client.session.mutate(shard, sent, deadline=deadline)
+                for attr in result.attrs:
+                    client.cache.store_change(attr, token)
+                entry = CachedEntry(name, op.ino, stat.S_IFREG, UNKNOWN_COOKIE, at)
+                client.cache.change_name(parent, entry, token)
+                if op.kept_as is not None and len(result.attrs) > 3:
+                    directory, version = op.kept_as
+                    kept = CachedEntry(version, result.attrs[2].ino, entry.kind, entry.cookie, at)
+                    client.cache.change_name(directory, kept, token)
+            return result.attrs
+
+        if not op.replaces:
+            return (await send(0, exactly=False))[0]
+        attrs = await self._drop_entry(parent, name, send, conditional=op.replaces != -1)
+        for replaced in attrs[2:3]:
+            await self._unlinked(replaced)
+        return attrs[0]
 
     # --- removing, renaming
 

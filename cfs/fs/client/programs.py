@@ -31,7 +31,7 @@ CURRENT: ContextVar[int] = ContextVar("program")
 USER: ContextVar[meta.Caller | None] = ContextVar("user", default=None)
 """The user behind that request, if the kernel has checked it; see `meta.Mutate.users`."""
 
-CLAIMS = (meta.Create, meta.Link, meta.Rename, meta.Unlink, meta.Rmdir)
+CLAIMS = (meta.Create, meta.Link, meta.Rename, meta.Unlink, meta.Rmdir, meta.Store)
 """The operations that only one of several competing programs can complete."""
 CHANGES = (*CLAIMS, meta.SetAttr, meta.SetXattr, meta.RemoveXattr, meta.Protect, meta.CopyRange)
 """The operations that a fenced program may not send. Its writes are refused when they are made."""

@@ -161,11 +161,9 @@ class History:
         Unless it replaces a file, it gets its former permissions.
         """
         destination = await self._objects.destination(request, bucket, metadata)
-        as_upload, old = destination.prepare, file.attr
+        old = file.attr
 
         async def prepare(attr: Attr, replaced: Attr | None) -> None:
-            if as_upload is not None:
-                await as_upload(attr, replaced)
             if replaced is None and stat.S_ISREG(old.mode):
                 caller = principal_of(request.user).caller
                 route = await self._objects.tree.route(bucket, request.key)

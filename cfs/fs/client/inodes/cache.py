@@ -83,7 +83,9 @@ class Cache:
     def attr(self, ino: int) -> Attr | None:
         """Return an inode's cached attributes if they are valid."""
         inode = self._inodes.get(ino)
-        if inode is None or inode.attr is None or inode.changing or not self.leased(inode):
+        if inode is None or inode.attr is None or not self.leased(inode):
+            return None
+        if inode.changing and not (inode.changing == inode.storing and _is_filling(inode)):
             return None
         self._inodes.move_to_end(ino)
         return inode.attr
@@ -427,3 +429,8 @@ def _with_cookies(names: list[CachedEntry]) -> list[CachedEntry] | None:
         cookie = name.cookie if has_cookie else keys.cookie(hash58, 0)
         out.append(msgspec.structs.replace(name, cookie=cookie))
     return out
+
+
+def _is_filling(directory: Inode) -> bool:
+    """Return whether new files can change no more than a directory's times and entry count."""
+    return bool(directory.modes & Lease.WRITE and directory.attr and directory.attr.size)

@@ -69,6 +69,7 @@ class Inode:
         "recall",
         "refs",
         "shard",
+        "storing",
         "strides",
         "taking",
         "uses",
@@ -104,8 +105,8 @@ class Inode:
         """The newest attributes received while operations were queued; applied afterwards."""
         self.local_only = False
         """Whether the inode was created locally and does not exist in its metadata shard yet."""
-        self.changing = 0
-        """Number of in-flight mutations that may already have changed the inode."""
+        self.changing = self.storing = 0
+        """The in-flight mutations that may have changed the inode, and the `Store`s among them."""
         self.barred = 0
         """Number of in-flight operations that block queueing new operations on the inode."""
         self.prefetch: trio.Event | None = None

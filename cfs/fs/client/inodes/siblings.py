@@ -136,7 +136,11 @@ class SiblingPrefetcher:
         extents: list[Extent] = []
         with client.replies.request() as token:
             request = Layouts(
-                shard=shard, session=client.session.id, inos=tuple(inos), length=LENGTH
+                shard=shard,
+                session=client.session.id,
+                inos=tuple(inos),
+                length=LENGTH,
+                all_xattrs=client.xattr_names.is_eager,
             )
             reply: LayoutsReply = await client.session.read(
                 shard, META_LAYOUTS, request, deadline=client.deadline()
@@ -144,4 +148,5 @@ class SiblingPrefetcher:
             for layout in reply.layouts:
                 if client.layouts.store(layout, parent, token):
                     extents.extend(layout.extents)
+                    client.xattr_names.store_all(layout.attr, layout.xattrs, token)
         return extents

@@ -41,20 +41,27 @@ class XattrNames:
         self._replies = replies
         self._cache = cache
         self._inodes = cache.inodes
+        self.is_eager = False
+        """Whether all values come with a file's attributes, because most files need them."""
 
     async def of(self, ino: int, deadline: float) -> frozenset[bytes]:
         """Return the names of all extended attributes of an inode. Raises ENOENT."""
         inode = self._inodes[ino]
         if inode.xattr_names is not None and self._cache.leased(inode):
             return inode.xattr_names
-        nearby = self._uncached_nearby(inode)
+        nearby = [] if self.is_eager else self._uncached_nearby(inode)
         with self._replies.request() as token:
-            request = meta.ListXattr(shard=inode.shard, session=self._session.id, ino=ino)
+            request = meta.ListXattr(
+                shard=inode.shard, session=self._session.id, ino=ino, values=self.is_eager
+            )
+            before = inode.attr
             reply: meta.XattrReply = await self._session.read(
                 inode.shard, META_LISTXATTR, request, deadline=deadline
             )
             names = frozenset(reply.names)
             self._store(inode, names, token)
+            if before is not None:
+                self.store_all(before, reply.values, token)
             first, last = reply.bare
             for other in nearby:
                 if first <= other.ino <= last and other.xattr_names is None:
@@ -80,6 +87,15 @@ class XattrNames:
             ):
                 cached.xattrs[name] = reply.value
         return reply.value
+
+    def store_all(self, attr: Attr, values: dict[bytes, bytes] | None, token: int) -> None:
+        """Cache all extended attributes of an inode, if a reply has those of the version `attr`."""
+        inode = self._inodes.get(attr.ino)
+        if values is None or inode is None or inode.pending is not None or inode.attr is None:
+            return
+        is_covered = self._cache.leased(inode) and self._replies.passes(token, attr.ino)
+        if is_covered and inode.attr.version == attr.version:
+            inode.xattr_names, inode.xattrs = frozenset(values), values
 
     @contextmanager
     def changing(

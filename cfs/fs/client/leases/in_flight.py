@@ -7,6 +7,9 @@ are not served from the cache, and no local operation runs on inodes that the mu
 delete. If it may delete an unknown inode, all local operations are blocked: an entry changed by
 another client may refer to a directory delegated to this one.
 
+A `Store` in a delegated directory leaves that directory's attributes usable. No other client can
+read the directory before the lease ends, so the operation takes effect here with its reply.
+
 The cached state is hidden, not dropped. It is valid again if the mutation is refused, and is
 replaced by the reply otherwise. Memory is bounded by the number of in-flight operations.
 """
@@ -38,6 +41,8 @@ class Touched(msgspec.Struct, frozen=True):
     """
     ends: tuple[tuple[int, bytes], ...] = ()
     """Directory entries whose inodes the metadata operation may delete."""
+    filled: int = 0
+    """The directory of a `Store`."""
 
 
 class MutationObserver(Protocol):
@@ -122,6 +127,7 @@ class InFlight:
             inode = self._inodes[ino]
             inode.refs += 1
             inode.changing += 1
+            inode.storing += ino == touched.filled
         self.block_queueing(touched.blocked)
         self.ending(touched.ends)
 
@@ -132,6 +138,7 @@ class InFlight:
             inode = self._inodes[ino]
             inode.refs -= 1
             inode.changing -= 1
+            inode.storing -= ino == touched.filled
         self.unblock_queueing(touched.blocked)
         self.ended(touched.ends)
 
@@ -173,7 +180,8 @@ def touched_by(op: Any, resolve: Callable[[int, bytes], tuple[int, bool]]) -> To
     resolved = {name: resolve(*name) for name in names}
     touched = dict.fromkeys([*blocked, *(ino for ino, _ in resolved.values() if ino)])
     blocked |= dict.fromkeys(resolved[name][0] for name in ends if all(resolved[name]))
-    return Touched(names, tuple(touched), tuple(blocked), ends)
+    filled = op.parent if type(op) is meta.Store else 0
+    return Touched(names, tuple(touched), tuple(blocked), ends, filled)
 
 
 def _unknown(_parent: int, _name: bytes) -> tuple[int, bool]:

@@ -161,7 +161,8 @@ def _read_volumes(leader: ShardLeader, ops: Sequence[Any]) -> None:
 
 
 def _longest_name(op: Any) -> int:
-    return max(len(getattr(op, "name", b"")), len(getattr(op, "new_name", b"")))
+    names = [name for _, name in OPERATIONS[type(op)].names(op)]
+    return max(map(len, (getattr(op, "name", b""), *names)))
 
 
 async def _pace(leader: ShardLeader, volume: int, count: int) -> None:

@@ -62,7 +62,7 @@ def needs_space(state: Reader, op: Any) -> bool:
                 return False  # it fails with an error of its own
         case meta.SetXattr():
             return not op.time_ns
-        case meta.MakeOrphan() | meta.CopyRange() | meta.ReserveInos():
+        case meta.MakeOrphan() | meta.CopyRange() | meta.ReserveInos() | meta.Store():
             return True
         case _:
             return False

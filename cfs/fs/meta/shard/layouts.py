@@ -11,7 +11,7 @@ from cfs.core.api.meta import ExtentKind, Lease
 from cfs.core.errors import Corrupt, FsError
 from cfs.core.meta import read
 from cfs.fs.meta.leases.leases import Session
-from cfs.fs.meta.shard import snapshot_view
+from cfs.fs.meta.shard import snapshot_view, xattrs
 from cfs.fs.meta.shard.leader import MustWaitError, ShardLeader
 
 LAYOUTS_MAX = 256
@@ -37,21 +37,25 @@ def layouts(leader: ShardLeader, session: Session | None, request: Layouts) -> L
     budget = snapshot_view.LAYOUT_BYTES_MAX
     replies: list[meta.LayoutReply] = []
     values: list[bytes | None] = []
+    extents: tuple[meta.Extent, ...] = ()
+    end, modes = 0, Lease.READ if request.lease else Lease.NONE
     for ino in request.inos:
         try:
             leader.check_readable(request.session, (ino,))
             attr = read.attr(leader.group.state, ino)
             if not stat.S_ISREG(attr.mode):
                 continue
-            extents, end = read.layout(leader.group.state, ino, 0, request.length, budget)
+            if request.length or request.lease:
+                extents, end = read.layout(leader.group.state, ino, 0, request.length, budget)
             value = _xattr(leader, ino, request.xattr)
+            few = xattrs.all_if_few(leader.group.state, ino) if request.all_xattrs else None
         except (MustWaitError, FsError, Corrupt):
             continue
         budget -= sum(64 + (e.stored if e.kind is ExtentKind.INLINE else 0) for e in extents)
-        budget -= len(value or b"")
+        budget -= len(value or b"") + sum(len(n) + len(v) for n, v in (few or {}).items())
         if budget < 0:
             break
-        replies.append(_granted(leader, session, attr, extents, end, Lease.READ))
+        replies.append(_granted(leader, session, attr, extents, end, modes, few))
         values.append(value)
     return LayoutsReply(layouts=tuple(replies), xattrs=tuple(values) if request.xattr else None)
 
@@ -73,9 +77,10 @@ def _granted(
     extents: tuple[meta.Extent, ...],
     end: int,
     modes: int,
+    few: dict[bytes, bytes] | None = None,
 ) -> meta.LayoutReply:
     """Build the reply with a file's extent map, granting the requested leases if possible."""
     lease = leader.grant(session, attr.ino, modes)
     return meta.LayoutReply(
-        at=leader.group.applied, attr=attr, extents=extents, end=end, lease=lease
+        at=leader.group.applied, attr=attr, extents=extents, end=end, lease=lease, xattrs=few
     )

@@ -24,7 +24,7 @@ from cfs.core.ids import ROOT_INO
 from cfs.core.meta import read, visibility
 from cfs.fs.kv.prefetch import restarting
 from cfs.fs.meta.leases.leases import Session
-from cfs.fs.meta.shard import layouts, snapshot_view
+from cfs.fs.meta.shard import layouts, snapshot_view, xattrs
 from cfs.fs.meta.shard.leader import MustWaitError, ShardLeader
 
 
@@ -50,10 +50,12 @@ def lookup(
         leader.check_readable(reader, (request.parent,), in_doubt=False)
     entry = _lookup(leader, request, volume)
     modes = Lease.READ if request.lease else Lease.NONE
-    lease, layout = 0, None
+    lease, layout, values = 0, None, None
     if entry is not None and entry.attr is not None:
         leader.check_readable(reader, (entry.ino,))
         lease = leader.grant(session, entry.ino, modes)
+        if request.xattrs and lease & Lease.READ:
+            values = xattrs.all_if_few(leader.group.state, entry.ino)
         if request.layout > 0 and lease & Lease.READ and entry.attr.size:
             wanted = Layouts(
                 shard=request.shard,
@@ -69,6 +71,7 @@ def lookup(
         lease=lease,
         layout=layout,
         following=_leased(leader, session, request, entry, volume) if request.following > 0 else (),
+        xattrs=values,
     )
 
 

@@ -356,7 +356,7 @@ class Mutations:
                     leader.orphaned(answer.attrs[0].ino)
                 case meta.Link():
                     leader.orphans.discard(op.ino)
-                case meta.Unlink() | meta.Rmdir() | meta.Rename():
+                case meta.Unlink() | meta.Rmdir() | meta.Rename() | meta.Store():
                     for attr in answer.attrs:
                         if attr.nlink == 0 and attr.ino not in gone:
                             leader.orphaned(attr.ino, lingers=_lingers(leader, op, attr))
@@ -497,7 +497,7 @@ def _last_names(leader: ShardLeader, ops: Sequence[Any]) -> list[int]:
     inos: list[int] = []
     for op in ops:
         match op:
-            case meta.Unlink():
+            case meta.Unlink() | meta.Store(kept_as=None):
                 entry = _entry(leader.group.state, op.parent, op.name)
             case meta.Rename(flags=flags) if not flags & EXCHANGE:
                 entry = _entry(leader.group.state, op.new_parent, op.new_name)

@@ -5,12 +5,15 @@ from __future__ import annotations
 from cfs.core.api import meta
 from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import keys, read, visibility
+from cfs.core.meta.records import XATTR
 from cfs.fs.meta.shard import snapshot_view
 from cfs.fs.meta.shard.leader import ShardLeader
 
 INO_MAX = (1 << 64) - 1
 SKIPPED_MAX = 8
 """The number of other volumes' inodes with xattrs that a range may extend over on each side."""
+FEW_BYTES = 4096
+"""The most bytes of extended attributes that accompany a lookup."""
 
 
 def value(leader: ShardLeader, request: meta.GetXattr) -> meta.XattrReply:
@@ -29,9 +32,23 @@ def names(leader: ShardLeader, request: meta.ListXattr, volume: int | None) -> m
     xattr_names = read.xattr_names(state, request.ino)
     if request.snapshot:
         return meta.XattrReply(at=leader.group.applied, names=xattr_names)
+    if request.values:
+        values = all_if_few(state, request.ino)
+        return meta.XattrReply(at=leader.group.applied, names=xattr_names, values=values)
     return meta.XattrReply(
         at=leader.group.applied, names=xattr_names, bare=_bare(state, request.ino, volume)
     )
+
+
+def all_if_few(state: Reader, ino: int) -> dict[bytes, bytes] | None:
+    """Return all extended attributes of an inode, or None if they exceed `FEW_BYTES`."""
+    values, size = {}, 0
+    for key, record in state.scan(*keys.xattrs_range(ino)):
+        size += len(key) + len(record)
+        if size > FEW_BYTES:
+            return None
+        values[key[9:]] = XATTR.decode(record).value
+    return values
 
 
 def _bare(state: Reader, ino: int, volume: int | None) -> tuple[int, int]:

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import NamedTuple
 
 import msgspec
@@ -32,6 +33,7 @@ from cfs.core.meta.access import SEARCH as X
 from cfs.core.meta.access import WRITE as W
 from cfs.fs.client import bucket_settings
 from cfs.fs.client.files import Files
+from cfs.fs.gateway.s3.objects.permissions import Permissions
 
 XATTR = bucket_settings.ACL
 READ, WRITE, READ_ACP, WRITE_ACP, FULL = "READ", "WRITE", "READ_ACP", "WRITE_ACP", "FULL_CONTROL"
@@ -115,13 +117,29 @@ async def apply(files: Files, attr: Attr, grants: Grants, caller: Caller | None)
     Returns False if other requests kept changing them meanwhile.
     """
     acl = _to_posix(grants, is_directory=stat.S_ISDIR(attr.mode))
-    record = _Record(mode=acl.bits, acl=posix.encode_access(acl), grants=grants)
+    record = _record_of(acl, grants)
     for _ in range(TRIES):
         await files.setxattr(attr.ino, posix.ACCESS, posix.to_xattr(acl), caller=caller)
         await files.setxattr(attr.ino, XATTR, msgspec.json.encode(record))
         if await recorded(files, await files.getattr(attr.ino)) is not None:
             return True
     return False
+
+
+def granting(permissions: Permissions, grants: Grants) -> Permissions:
+    """Return a new file's permissions after they are replaced with an S3 ACL."""
+    mode, acl, record = _of_file(grants)
+    return Permissions(permissions.uid, permissions.gid, mode, acl, record)
+
+
+@lru_cache(maxsize=16)
+def _of_file(grants: Grants) -> tuple[int, bytes, bytes]:
+    record = _record_of(_to_posix(grants, is_directory=False), grants)
+    return record.mode, record.acl, msgspec.json.encode(record)
+
+
+def _record_of(acl: posix.Acl, grants: Grants) -> _Record:
+    return _Record(mode=acl.bits, acl=posix.encode_access(acl), grants=grants)
 
 
 def _to_posix(grants: Grants, *, is_directory: bool) -> posix.Acl:

@@ -16,6 +16,7 @@ reading       reads objects and ranges
 writing       stores objects atomically
 unfinished    temporary names for files and directories under construction
 leftovers     entries that remain in a bucket without objects
+permissions   the owner, mode and ACLs that are decided for a new file
 inheritance   the owner, mode and POSIX ACL that a new file inherits
 new_objects   the owner and S3 ACL that a request specifies
 locks         Object Lock

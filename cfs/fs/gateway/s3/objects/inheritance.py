@@ -9,12 +9,10 @@ from __future__ import annotations
 
 import stat
 
-from msgspec.structs import replace
-
 from cfs.core.api.meta import Attr, MakeOrphan
 from cfs.core.meta import access, acl, change
 from cfs.fs.client.files import Files
-from cfs.fs.client.inodes.xattr_names import acl_xattr
+from cfs.fs.gateway.s3.objects.permissions import Permissions
 from cfs.fs.gateway.s3.objects.tree import UMASK, Location
 
 MODE = 0o666
@@ -26,32 +24,30 @@ def first_mode(location: Location, existing: Attr | None) -> int:
     return MODE if existing is None and location.route is not None else PRIVATE
 
 
-async def settle(files: Files, attr: Attr, location: Location, existing: Attr | None) -> None:
-    """Set the owner and permissions of a new S3 object's file, which replaces any existing one."""
-    wanted = _wanted(attr, location, existing)
-    if (wanted.uid, wanted.gid) != (attr.uid, attr.gid):
-        await files.setattr(attr.ino, uid=wanted.uid, gid=wanted.gid)
-    if wanted.acl and (wanted.acl, wanted.mode) != (attr.acl, attr.mode):
-        await files.setxattr(attr.ino, acl.ACCESS, acl_xattr(wanted, acl.ACCESS))
-        return
-    if attr.acl and not wanted.acl:
-        await files.removexattr(attr.ino, acl.ACCESS)
-    if wanted.mode != attr.mode:
-        await files.setattr(attr.ino, mode=stat.S_IMODE(wanted.mode))
-
-
-def _wanted(attr: Attr, location: Location, existing: Attr | None) -> Attr:
-    if location.route is None:
-        return attr
-    owner = location.owner
-    op = MakeOrphan(
-        parent=location.parent, mode=stat.S_IFREG | MODE, uid=owner.uid, gid=owner.gid, umask=UMASK
-    )
-    new = replace(attr, **change.inherit(location.route.guard, op))
-    if existing is None:
+def wanted(directory: Attr, location: Location, existing: Attr | None) -> Permissions:
+    """Return the permissions of a file that is stored in `directory`, in place of `existing`."""
+    owner, route = location.owner, location.route
+    mode = stat.S_IFREG | (PRIVATE if route is None else MODE)
+    op = MakeOrphan(parent=location.parent, mode=mode, uid=owner.uid, gid=owner.gid, umask=UMASK)
+    fields = change.inherit(directory if route is None else route.guard, op)
+    new = Permissions(fields["uid"], fields["gid"], fields["mode"] & 0o777, fields["acl"])
+    if existing is None or route is None:
         return new
-    new = replace(new, mode=stat.S_IFREG | existing.mode & 0o777, acl=existing.acl)
+    new = new._replace(mode=existing.mode & 0o777, acl=existing.acl)
     if owner.caller is None or access.permits(existing, owner.caller, access.WRITE):
-        return replace(new, uid=existing.uid, gid=existing.gid)
+        return new._replace(uid=existing.uid, gid=existing.gid)
     keeps_group = owner.uid == existing.uid or access.in_group(owner.caller, existing.gid)
-    return replace(new, gid=existing.gid) if keeps_group else new
+    return new._replace(gid=existing.gid) if keeps_group else new
+
+
+async def settle(files: Files, attr: Attr, permissions: Permissions) -> None:
+    """Give a new file that has no final name yet its owner and permissions."""
+    if (permissions.uid, permissions.gid) != (attr.uid, attr.gid):
+        await files.setattr(attr.ino, uid=permissions.uid, gid=permissions.gid)
+    if not permissions.acl:
+        if attr.acl:
+            await files.removexattr(attr.ino, acl.ACCESS)
+        if permissions.mode != stat.S_IMODE(attr.mode):
+            await files.setattr(attr.ino, mode=permissions.mode)
+    for name, value in permissions.xattrs():
+        await files.setxattr(attr.ino, name, value)

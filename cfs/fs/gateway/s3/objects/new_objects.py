@@ -1,7 +1,7 @@
 """The owner and the permissions of an S3 object that a request stores.
 
 The decision is made, and a forbidden ACL refused, before the body is read. It is applied to the new
-file before that holds any data or has its final name.
+file before that has its final name.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from cfs.fs.gateway.s3.auth.admitted import ENFORCED, PREFERRED, Admitted
 from cfs.fs.gateway.s3.auth.authorization import limited_key
 from cfs.fs.gateway.s3.auth.grants import FULL, OWNER, PRIVATE, Grant, Grants
 from cfs.fs.gateway.s3.objects import locks
-from cfs.fs.gateway.s3.objects.tree import Destination, busy
+from cfs.fs.gateway.s3.objects.permissions import Permissions
+from cfs.fs.gateway.s3.objects.tree import Destination
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.request import S3Request
 
@@ -64,31 +65,30 @@ class NewObject:
 
     def at(self, destination: Destination) -> Destination:
         """Arrange for a new S3 object to get its owner and permissions when it is stored."""
-        return destination._replace(prepare=self._prepare)
+        return destination._replace(permit=self._permit)
 
-    async def _prepare(self, attr: Attr, replaced: Attr | None) -> None:
+    async def _permit(self, new: Permissions, replaced: Attr | None) -> Permissions:
         bucket = self.bucket
-        wanted = self.wanted if self.wanted is not None else await self._default(attr, replaced)
+        wanted = self.wanted if self.wanted is not None else await self._default(new, replaced)
         keeps_owner = replaced is not None and wanted is None
-        if attr.uid != self.uid and (not keeps_owner or bucket.settings.ownership == ENFORCED):
-            gid = self.gid if attr.gid == bucket.principal.gid else attr.gid  # else it is inherited
-            attr = await self.files.setattr(attr.ino, uid=self.uid, gid=gid)
+        if new.uid != self.uid and (not keeps_owner or bucket.settings.ownership == ENFORCED):
+            gid = self.gid if new.gid == bucket.principal.gid else new.gid  # else it is inherited
+            new = new._replace(uid=self.uid, gid=gid)
         if wanted is None:
-            return
+            return new
         # Unless the owner chose otherwise, the bucket's owner keeps access to what others store.
         unasked = self.wanted is None or bucket.by_policy
         if unasked and not bucket.settings.ownership and self.uid != bucket.attr.uid:
             wanted = tuple(dict.fromkeys((*wanted, Grant(str(bucket.attr.uid), FULL))))
-        if not await grants.apply(self.files, attr, wanted, None):
-            raise busy()
+        return grants.granting(new, wanted)
 
-    async def _default(self, attr: Attr, replaced: Attr | None) -> Grants | None:
+    async def _default(self, new: Permissions, replaced: Attr | None) -> Grants | None:
         """Return the ACL of an S3 object whose request names none; None leaves it to POSIX."""
         if self.bucket.legacy:
             return None
         if replaced is not None:
             return None if await grants.recorded(self.files, replaced) is None else PRIVATE
-        inherits = attr.acl or self.bucket.attr.default_acl
+        inherits = new.acl or self.bucket.attr.default_acl
         return PRIVATE if self.bucket.private and not inherits else None
 
 

@@ -29,6 +29,7 @@ from cfs.fs.client.listing import Listed
 from cfs.fs.client.sorted_names import sorted_page
 from cfs.fs.gateway.s3.objects import keys
 from cfs.net.caches import cache_limit
+from cfs.net.keyed_locks import KeyedLocks
 
 WINDOW_NAMES = 1 << 18
 KEPT_NAMES = cache_limit(1 << 20)
@@ -86,7 +87,7 @@ class Order:
         self._files = files
         self._windows: OrderedDict[int, Window] = OrderedDict()
         self._weight = 0
-        self._reading: dict[int, trio.Lock] = {}
+        self._reading = KeyedLocks()
 
     async def names(
         self, ino: int, first: bytes, *, continued: bool, quoted: bool = False
@@ -100,24 +101,21 @@ class Order:
         """
         attr = await self._files.getattr(ino)
         version = attr.data_version
-        lock = self._reading.setdefault(ino, trio.Lock())
-        try:
-            async with lock:
-                window = self._windows.get(ino)
-                if window is None or not self._is_usable(
-                    window, version, first, continued=continued
-                ):
-                    window = None
-                    if attr.size > INDEXED_NAMES:
-                        window = await self._read_index(ino, first, version, quoted=quoted)
-                    window = window or await self._read(ino, first, version, quoted=quoted)
-                    self._keep(ino, window)
-        finally:
-            if not lock.statistics().tasks_waiting:
-                self._reading.pop(ino, None)
+        inode = self._files.client.inodes.get(ino)
+        is_settled = inode is None or not inode.storing  # else a new key may be visible already
+        async with self._reading.hold(ino):
+            window, current = self._windows.get(ino), version if is_settled else None
+            if window is None or not self._is_usable(window, current, first, continued=continued):
+                window = None
+                if attr.size > INDEXED_NAMES:
+                    window = await self._read_index(ino, first, version, quoted=quoted)
+                window = window or await self._read(ino, first, version, quoted=quoted)
+                self._keep(ino, window)
         return window, bisect_left(window.names, first), window.version == version
 
-    def _is_usable(self, window: Window, version: int, first: bytes, *, continued: bool) -> bool:
+    def _is_usable(
+        self, window: Window, version: int | None, first: bytes, *, continued: bool
+    ) -> bool:
         if not window.covers(first) or trio.current_time() >= window.expires_at:
             return False
         fresh = continued and trio.current_time() < window.read_at + STALE_S

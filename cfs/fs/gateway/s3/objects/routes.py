@@ -25,6 +25,7 @@ from cfs.fs.client.names import RENAME_NOREPLACE
 from cfs.fs.gateway.s3.objects import folders, keys
 from cfs.fs.gateway.s3.objects.unfinished import Unfinished
 from cfs.fs.gateway.s3.protocol.errors import S3Error
+from cfs.net.keyed_locks import KeyedLocks
 from cfs.net.ports import Entropy, WallClock
 from cfs.net.system import SystemClock, SystemEntropy
 
@@ -178,8 +179,10 @@ class Routes:
         self, files: Files, clock: WallClock | None = None, entropy: Entropy | None = None
     ) -> None:
         files.annexes.privileged = files.retention.keeps_versions = True
+        files.client.xattr_names.is_eager = True
         self.files = files
         self._clock = clock or SystemClock()
+        self._making = KeyedLocks()
         self._unfinished = Unfinished(files, entropy or SystemEntropy())
 
     async def route(self, bucket: Bucket, key: bytes, *, make: bool = False) -> Route:
@@ -273,14 +276,16 @@ class Routes:
 
         A new directory is given to the owner of `model`.
         """
-        for _ in range(TRIES):
-            attr = await self.child(parent, name, principal)
-            if attr is not None:
-                return attr
-            with suppress_errno(errno.EEXIST):
-                if marked:
-                    return await self._make_marked(parent, name, principal, mode, model)
-                return await self._make(parent, name, principal, mode)
+        if (attr := await self.child(parent, name, principal)) is not None:
+            return attr
+        async with self._making.hold((parent, name)):  # one of several requests makes it
+            for _ in range(TRIES):
+                if (attr := await self.child(parent, name, principal)) is not None:
+                    return attr
+                with suppress_errno(errno.EEXIST):
+                    if marked:
+                        return await self._make_marked(parent, name, principal, mode, model)
+                    return await self._make(parent, name, principal, mode)
         raise S3Error(
             "ServiceUnavailable", f"directory {name!r} keeps being created and removed; try again"
         )

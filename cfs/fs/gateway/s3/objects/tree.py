@@ -18,6 +18,7 @@ from cfs.core.meta import access, protection
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.objects import folders, keys
 from cfs.fs.gateway.s3.objects.areas import Areas
+from cfs.fs.gateway.s3.objects.permissions import Permissions
 
 # ruff: noqa: PLC0414 - these names are re-exported
 from cfs.fs.gateway.s3.objects.routes import GATEWAY as GATEWAY
@@ -44,8 +45,8 @@ class Location(NamedTuple):
     """The owner of the new file."""
     caller: Caller | None
     """The credentials used to modify the directory that holds an S3 object's file."""
-    keep: Callable[[Attr | None], Awaitable[None]] | None = None
-    """Callback that preserves the replaced object, if any, as a version before it is unlinked."""
+    keep: Callable[[Attr | None], Awaitable[DirEntry | None]] | None = None
+    """Callback that returns the name under which the replaced object stays as a version, if any."""
     route: Route | None = None
     """The directories on the path of the S3 key that is being stored.
 
@@ -56,6 +57,8 @@ class Location(NamedTuple):
 
     New files go elsewhere.
     """
+    discards: bool = False
+    """Whether `keep` may delete a version."""
 
 
 class Destination(NamedTuple):
@@ -73,12 +76,12 @@ class Destination(NamedTuple):
     """
     clean_up: Callable[[], Awaitable[None]] | None = None
     """Callback that removes the newly created directories if storing the S3 object fails."""
+    permit: Callable[[Permissions, Attr | None], Awaitable[Permissions]] | None = None
+    """Callback that adjusts the permissions from `inheritance`; also receives the replaced file."""
     prepare: Callable[[Attr, Attr | None], Awaitable[None]] | None = None
     """Callback that adjusts a new S3 object's file before it is linked into place.
 
-    Also receives the replaced one.
-
-    It runs after `inheritance`.
+    Also receives the replaced one. The file has its permissions by then.
     """
     finish: Callable[[Attr], Awaitable[None]] | None = None
     """Callback that applies Object Lock once the file is durable under its name."""

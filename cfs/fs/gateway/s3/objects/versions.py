@@ -181,17 +181,19 @@ class Versions:
         return Destination(find)
 
     def _current_destination(self, bucket: Bucket, key: bytes, versioning: str) -> Destination:
-        async def keep(attr: Attr | None) -> None:
+        async def keep(attr: Attr | None) -> DirEntry | None:
             if attr is not None:
-                await self._keep(bucket, key, attr, versioning)
-            elif versioning == SUSPENDED:
+                return await self._place_to_keep(bucket, key, attr, versioning)
+            if versioning == SUSPENDED:
                 await self._remove_null(bucket, key)
+            return None
 
         async def find() -> Location:
             if bucket.trail is not None:  # a body can take hours, and belongs at its key
                 bucket.trail.found.clear()
             location = await self._tree.prepare_location(bucket, key)
-            return location._replace(keep=keep) if versioning else location
+            discards = versioning == SUSPENDED
+            return location._replace(keep=keep, discards=discards) if versioning else location
 
         tree = self._tree
         return Destination(
@@ -199,7 +201,12 @@ class Versions:
         )
 
     async def _keep(self, bucket: Bucket, key: bytes, attr: Attr, versioning: str) -> None:
-        """Link an S3 object as a noncurrent version before it is replaced or deleted.
+        await self._writer.keep(attr, await self._place_to_keep(bucket, key, attr, versioning))
+
+    async def _place_to_keep(
+        self, bucket: Bucket, key: bytes, attr: Attr, versioning: str
+    ) -> DirEntry | None:
+        """Return the name that an S3 object needs as a version before it is replaced or deleted.
 
         While versioning is suspended, no `null` version is kept. Raises ENOENT.
         """
@@ -207,15 +214,14 @@ class Versions:
         if versioning == SUSPENDED:
             await self._remove_null(bucket, key)
             if not version:
-                return
+                return None
         if not version and any(entry.ino == attr.ino for entry in await self._kept(bucket, key)):
-            return  # already linked, under an earlier mtime
+            return None  # already linked, under an earlier mtime
         directory, _ = await self._enter(bucket, key)
         current = await self._tree.lookup(bucket, key)
         if current is None or current.attr.ino != attr.ino:  # the directory may be another user's
             raise FsError(errno.ENOENT, "the object was replaced during the request")
-        with suppress_errno(errno.EEXIST):
-            await self._files.link(attr.ino, directory, position_of(attr, version).encode())
+        return DirEntry(directory, position_of(attr, version).encode())
 
     async def _settle_id(self, bucket: Bucket, key: bytes, attr: Attr) -> str:
         """Return the id stored with a current file, after replacing one that another file has.

@@ -1,10 +1,11 @@
 """Stores S3 objects atomically and durably.
 
-A small body is read and verified before anything changes. A temporary file is then created in the
-object's directory, written and renamed; if no other client uses the directory, all of that is one
-entry in the shard's log. A large body is written to an unnamed file. Its parent directories are
-created, and the file is linked, only once the body is complete and verified. A failed request
-removes those directories again. `leftovers` covers a gateway crash between these steps.
+A small body is read and verified before anything changes. One operation of the shard then stores
+it under its name. Below level 13, and in the few cases that `_one_operation` lists, a
+temporary file is written and renamed instead. A large body is written to an unnamed file. Its
+parent directories are created, and the file is linked, only once the body is complete and verified.
+A failed request removes those directories again. `leftovers` covers a gateway crash between these
+steps.
 """
 
 from __future__ import annotations
@@ -16,19 +17,23 @@ from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
 import trio
+from msgspec.structs import replace
 
-from cfs.core.api.meta import Attr
+from cfs.core.api.meta import Attr, Store
 from cfs.core.errors import CfsError, FsError, suppress_errno
+from cfs.core.ids import Ino, shard_of
 from cfs.core.meta import access, protection
 from cfs.fs.client.files import Files
 from cfs.fs.client.names import RENAME_NOREPLACE
 from cfs.fs.client.receive_buffer import ReceiveBuffer
 from cfs.fs.gateway.s3.objects import inheritance
 from cfs.fs.gateway.s3.objects.metadata import XATTR, ObjectMetadata, read_metadata
+from cfs.fs.gateway.s3.objects.permissions import Permissions
 from cfs.fs.gateway.s3.objects.tree import (
     TRIES,
     UMASK,
     Destination,
+    DirEntry,
     Location,
     Route,
     Tree,
@@ -41,6 +46,7 @@ from cfs.fs.gateway.s3.protocol.checking import DUE_MAX, Checks
 from cfs.fs.gateway.s3.protocol.conditions import check_write
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.payload import Payload
+from cfs.net.keyed_locks import KeyedLocks
 from cfs.net.ports import Entropy, Threads
 
 SMALL_BYTES = 1 << 20
@@ -67,6 +73,7 @@ class Writer:
         self.threads = threads
         self._checks = Checks(threads)
         self._unfinished = Unfinished(tree.files, entropy)
+        self._names = KeyedLocks()
         self._buffers: list[ReceiveBuffer] = []
 
     async def put(
@@ -97,9 +104,12 @@ class Writer:
         metadata: ObjectMetadata,
         conditions: Mapping[str, str],
     ) -> Stored:
-        """Store a small object through a temporary file and a rename."""
+        """Store a small object."""
 
         async def store(location: Location, existing: Attr | None) -> Stored:
+            op = await self._one_operation(destination, location, existing, conditions)
+            if op is not None:
+                return await self._put_whole(op, data, metadata)
             async with self._unfinished.name(location.parent) as name:
                 return await self._put_bytes(
                     destination, location, name, existing, data, metadata, conditions
@@ -117,15 +127,67 @@ class Writer:
         async with _cleanup_on_failure(destination):
             for _ in range(TRIES):
                 location = await destination.find()
-                existing = await self._check(location, conditions)
-                if existing is None and location.occupied:
-                    continue
                 with suppress(_Moved):
-                    stored = await store(location, existing)
+                    # Requests for one key take turns, or all but one would have to start again.
+                    async with self._names.hold((location.parent, location.name)):
+                        existing = await self._check(location, conditions)
+                        if existing is None and location.occupied:
+                            continue
+                        stored = await store(location, existing)
                     if destination.finish is not None:
                         await destination.finish(stored.attr)
                     return stored
             raise busy()
+
+    async def _one_operation(
+        self,
+        destination: Destination,
+        location: Location,
+        existing: Attr | None,
+        conditions: Mapping[str, str],
+    ) -> Store | None:
+        """Return the operation that stores a small object, without its contents, if one can."""
+        files, parent = self._files, location.parent
+        # An operation meets the quotas last, when a discarded version would be gone already.
+        if destination.prepare is not None or location.discards or not files.whole_files.available:
+            return None
+        try:
+            kept_as = None if location.keep is None else await location.keep(existing)
+            others = (existing and existing.ino, kept_as and kept_as.parent)
+            if any(ino and shard_of(Ino(ino)) != shard_of(Ino(parent)) for ino in others):
+                return None
+            directory = await files.getattr(parent)
+            permissions = await _permissions(destination, directory, location, existing)
+        except FsError as error:
+            raise _moved(error) from None
+        return Store(
+            parent=parent,
+            name=location.name,
+            ino=await files.whole_files.new_number(parent),
+            mode=permissions.mode,
+            uid=permissions.uid,
+            gid=permissions.gid,
+            xattrs=tuple(permissions.xattrs()),
+            mtime_ns=destination.modified_ns,
+            kept_as=kept_as and (kept_as.parent, kept_as.name),
+            replaces=0 if existing is None else _replaces(location, existing, conditions),
+            caller=location.caller,
+        )
+
+    async def _put_whole(self, op: Store, data: bytes, metadata: ObjectMetadata) -> Stored:
+        metadata.ino, metadata.version = op.ino, 1 + bool(data)
+        op = replace(op, xattrs=(*op.xattrs, (XATTR, metadata.encoded())))
+        try:
+            return Stored(await self._files.whole_files.store(op, data), metadata)
+        except FsError as error:
+            is_far = error.errno == errno.EXDEV and op.replaces == -1  # another file has the name
+            raise (_Moved() if is_far else _moved(error)) from None
+
+    async def keep(self, attr: Attr | None, version: DirEntry | None) -> None:
+        """Give an object the name of a noncurrent version, if it needs one that is free."""
+        if attr is not None and version is not None:
+            with suppress_errno(errno.EEXIST):
+                await self._files.link(attr.ino, *version)
 
     async def _put_bytes(
         self,
@@ -216,7 +278,12 @@ class Writer:
     async def _prepare(
         self, destination: Destination, location: Location, attr: Attr, existing: Attr | None
     ) -> None:
-        await inheritance.settle(self._files, attr, location, existing)
+        try:
+            directory = await self._files.getattr(location.parent)
+        except FsError as error:
+            raise _moved(error) from None
+        permissions = await _permissions(destination, directory, location, existing)
+        await inheritance.settle(self._files, attr, permissions)
         if destination.prepare is not None:
             await destination.prepare(await self._files.getattr(attr.ino), existing)
 
@@ -246,13 +313,11 @@ class Writer:
         self, location: Location, name: bytes, existing: Attr | None, conditions: Mapping[str, str]
     ) -> None:
         """Rename a temporary file over the S3 object whose preconditions were checked."""
-        conditional = "if-match" in conditions or "if-none-match" in conditions
-        conditional |= location.keep is not None or _is_hidden(location)
-        replaces = -1 if not conditional else 0 if existing is None else existing.ino
-        flags = RENAME_NOREPLACE if conditional and existing is None else 0
+        replaces = _replaces(location, existing, conditions)
+        flags = 0 if replaces else RENAME_NOREPLACE
         try:
             if location.keep is not None:
-                await location.keep(existing)
+                await self.keep(existing, await location.keep(existing))
             await self._files.rename(
                 location.parent,
                 name,
@@ -312,6 +377,20 @@ class Writer:
             await self._files.fsync(handle)  # until then dirty bytes hold on to the slabs
         receive_buffer.trim()
         self._buffers.append(receive_buffer)
+
+
+async def _permissions(
+    destination: Destination, directory: Attr, location: Location, existing: Attr | None
+) -> Permissions:
+    wanted = inheritance.wanted(directory, location, existing)
+    return wanted if destination.permit is None else await destination.permit(wanted, existing)
+
+
+def _replaces(location: Location, existing: Attr | None, conditions: Mapping[str, str]) -> int:
+    """Return the only inode that a new object may replace; 0 for none, and -1 for any."""
+    conditional = "if-match" in conditions or "if-none-match" in conditions
+    conditional |= location.keep is not None or _is_hidden(location)
+    return -1 if not conditional else 0 if existing is None else existing.ino
 
 
 @asynccontextmanager

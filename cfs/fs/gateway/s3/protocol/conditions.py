@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from email.utils import formatdate
+from functools import lru_cache
 
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.scalars import read_http_date
@@ -105,4 +106,9 @@ def xml_date(mtime_ns: int, *, exact: bool = False) -> str:
     """
     seconds = min(max(mtime_ns // 1_000_000_000, FIRST_S), LAST_S)
     fraction = mtime_ns // 1_000_000 % 1000 if exact else 0
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{fraction:03}Z"
+    return f"{_second(seconds)}.{fraction:03}Z"
+
+
+@lru_cache(maxsize=1024)
+def _second(seconds: int) -> str:
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}"

@@ -22,6 +22,8 @@ NAMESPACE = "http://s3.amazonaws.com/doc/2006-03-01/"
 HEADING = '<?xml version="1.0" encoding="UTF-8"?>\n'
 _INVALID_CHARACTERS = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 """Matches characters that XML 1.0 cannot represent, even escaped."""
+_SPECIAL = re.compile("[^ -%'-;=?-~]")
+"""Matches all but the printable ASCII characters that need no escaping."""
 
 Content = str | int | bool | Iterable["Element"]
 """The content of an XML element: a scalar or a sequence of child elements."""
@@ -41,14 +43,16 @@ def error_document(elements: Iterable[Element]) -> bytes:
 
 
 def _element(name: str, content: Content, attributes: str = "") -> str:
-    if isinstance(content, bool):
-        content = "true" if content else "false"
-    if isinstance(content, int):
-        content = str(content)
     if isinstance(content, str):
-        inside = escape(_INVALID_CHARACTERS.sub("\ufffd", content), {"\r": "&#13;"})
+        inside = content
+        if _SPECIAL.search(content):
+            inside = escape(_INVALID_CHARACTERS.sub("\ufffd", content), {"\r": "&#13;"})
+    elif isinstance(content, bool):
+        inside = "true" if content else "false"
+    elif isinstance(content, int):
+        inside = str(content)
     else:
-        inside = "".join(_element(*inner) for inner in content)
+        inside = "".join([_element(*inner) for inner in content])
     return f"<{name}{attributes}>{inside}</{name}>"
 
 

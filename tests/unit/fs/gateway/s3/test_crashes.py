@@ -22,10 +22,11 @@ from cfs.fs.gateway.s3.objects.writing import SMALL_BYTES
 from tests.unit.fs.gateway.s3.conftest import NUMBERS
 from tests.unit.fs.gateway.s3.served import BOTH_LAYOUTS, Served
 from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
+from tests.unit.fs.gateway.s3.test_races import owner_of
 from tests.unit.fs.gateway.s3.test_versions import set_versioning, versions_of
 
 pytestmark = BOTH_LAYOUTS
-STEPS = ("mkdir", "create_file", "setxattr", "link", "rename", "unlink", "rmdir")
+STEPS = ("mkdir", "store", "create_file", "setxattr", "link", "rename", "unlink", "rmdir")
 STEPS_MAX = 40
 HOUR_NS = 3600 * 10**9
 LONG = bytes(SMALL_BYTES + 1)
@@ -125,9 +126,10 @@ def crashing(served: Served, steps: int) -> Iterator[list[str]]:
 
     Yield the attempted steps.
     """
-    files, tried = served.gateway.expiry._files, []
+    tried = []
 
     def failing_step(name: str) -> Any:
+        files = owner_of(served, name)
         plain = getattr(files, name)
 
         async def step(*arguments: Any, **more: Any) -> Any:

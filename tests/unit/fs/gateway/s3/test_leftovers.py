@@ -98,7 +98,11 @@ def test_a_condition_that_fails_leaves_nothing(s3, served, bucket, size, key) ->
 @SIZES
 def test_a_failed_create_or_link_leaves_nothing(s3, served, bucket, size, key) -> None:
     full = mock.AsyncMock(side_effect=FsError(errno.EDQUOT))
-    with mock.patch.multiple(served.gateway.expiry._files, link=full, create_file=full):
+    files = served.gateway.expiry._files
+    with (
+        mock.patch.multiple(files, link=full, create_file=full),
+        mock.patch.object(files.whole_files, "store", full),
+    ):
         assert code_of(s3.put_object, Bucket=bucket, Key=key, Body=bytes(size)) == "QuotaExceeded"
     assert names_in(served, f"/{bucket}") == []
 

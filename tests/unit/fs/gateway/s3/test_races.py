@@ -13,9 +13,11 @@ from unittest import mock
 import pytest
 import trio
 
+from cfs.core import levels
 from cfs.core.errors import FsError
 from cfs.fs.gateway.s3.objects import order
 from cfs.fs.gateway.s3.objects.settings import DAY_MS
+from cfs.net.keyed_locks import KeyedLocks
 from tests.unit.fs.gateway.s3.served import BOTH_LAYOUTS, Served
 from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
 from tests.unit.fs.gateway.s3.test_settings import next_millisecond, sweep
@@ -26,18 +28,30 @@ STEPS_BACK = pytest.mark.parametrize("step", ["link", "rename"])
 """Runs a test for each step (link, rename) that makes an older S3 object version current."""
 
 
+def owner_of(served: Served, operation: str) -> Any:
+    """Return the object through which the gateway calls a file operation."""
+    files = served.gateway.expiry._files
+    return files.whole_files if operation == "store" else files
+
+
 @contextmanager
 def before(served: Served, operation: str, other: Callable[[], object]) -> Iterator[None]:
-    """Force a race: run another S3 request just before the gateway's next given file operation."""
-    files, others = served.gateway.expiry._files, [other]
-    plain = getattr(files, operation)
+    """Force a race: run another S3 request just before the gateway's next given file operation.
+
+    Like a request to another gateway, it does not take turns with the first. "store|rename" means
+    the latter at the feature levels without the former.
+    """
+    operation = operation.split("|")[0 if served.level >= levels.WHOLE_FILES else -1]
+    owner, others, objects = owner_of(served, operation), [other], served.gateway.objects
+    plain = getattr(owner, operation)
 
     async def late(*arguments: Any, **more: Any) -> Any:
         if others:
+            objects.tree._making, objects._writer._names = KeyedLocks(), KeyedLocks()
             await trio.to_thread.run_sync(others.pop())
         return await plain(*arguments, **more)
 
-    with mock.patch.object(files, operation, late):
+    with mock.patch.object(owner, operation, late):
         yield
     assert not others
 
@@ -125,14 +139,14 @@ def test_a_version_that_is_put_during_a_removal_is_kept(s3, served, here) -> Non
 def test_a_put_succeeds_if_the_replaced_version_is_deleted_meanwhile(
     s3, served, here, three
 ) -> None:
-    with before(served, "link", lambda: s3.delete_object(**here, VersionId=three[2])):
+    with before(served, "store|link", lambda: s3.delete_object(**here, VersionId=three[2])):
         s3.put_object(**here, Body=b"new")
     assert body_of(s3, **here) == b"new"
     assert body_of(s3, **here, VersionId=three[1]) == b"1"
 
 
 def test_no_version_is_restored_just_before_a_delete_marker(s3, served, here, three) -> None:
-    with before(served, "create_file", lambda: s3.delete_object(**here, VersionId=three[0])):
+    with before(served, "store|create_file", lambda: s3.delete_object(**here, VersionId=three[0])):
         s3.delete_object(**here)
     assert not keys_of(s3, here["Bucket"])
     assert body_of(s3, **here, VersionId=three[2]) == b"2"
@@ -150,7 +164,7 @@ def test_a_late_put_preserves_a_deleted_and_restored_version(s3, served, here, t
     def there_and_back() -> None:
         s3.delete_object(**here, VersionId=s3.delete_object(**here)["VersionId"])
 
-    with before(served, "rename", there_and_back):
+    with before(served, "store|rename", there_and_back):
         s3.put_object(**here, Body=b"new")
     assert body_of(s3, **here, VersionId=three[2]) == b"2"
 
@@ -170,7 +184,11 @@ def test_a_restored_version_is_no_longer_noncurrent(s3, served, here, three) -> 
 
 @pytest.mark.parametrize(
     ("operation", "key", "size"),
-    [("mkdir", "d/e/k", 0), ("create_file", "d/short", 0), ("create_unnamed", "d/long", 2 << 20)],
+    [
+        ("mkdir", "d/e/k", 0),
+        ("store|create_file", "d/short", 0),
+        ("create_unnamed", "d/long", 2 << 20),
+    ],
 )
 def test_concurrently_removed_parent_directories_are_recreated(
     s3, served, here, operation, key, size
@@ -207,11 +225,12 @@ def test_a_delete_precondition_applies_to_the_object_actually_deleted(s3, served
 def test_a_delete_spares_an_upload_in_the_same_directory(s3, served, here) -> None:
     def remove() -> None:
         s3.delete_object(**here)
-        assert served.do(served.files.walk, f"/{here['Bucket']}/d").size == 1
+        assert served.do(served.files.walk, f"/{here['Bucket']}/d").size == 2
 
     s3.put_object(**here)
+    s3.put_object(Bucket=here["Bucket"], Key="d/new")
     with before(served, "rename", remove):
-        s3.put_object(Bucket=here["Bucket"], Key="d/new")
+        s3.put_object(Bucket=here["Bucket"], Key="d/new", Body=bytes(2 << 20))
     assert keys_of(s3, here["Bucket"]) == ["d/new"]
 
 
