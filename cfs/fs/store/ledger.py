@@ -16,7 +16,8 @@ own directory:
 
 `check_disks` compares the list with the configured paths before anything is created there:
 
-* A disk is identified by its id, wherever it is mounted.
+* A disk is identified by its id, wherever it is mounted. A missing disk whose path another has
+  taken is expected at the path that this one has left (`follow_moves`).
 * Nothing else is accepted at a listed disk's path until `cfs node replace-disk` allows it.
 * The replacement of a disk that had a file system of its own must be mounted too.
 * An empty directory automatically becomes a disk if it cannot be a listed disk's mount point.
@@ -32,6 +33,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import PurePath
 
 import msgspec
+from msgspec.structs import replace
 
 from cfs.core.errors import Corrupt
 from cfs.core.formats import UNREADABLE, Format, read_json
@@ -157,6 +159,38 @@ def check_disks(
     refused = _unmounted(given_up, probes) | refused
     given_up = [disk for disk in given_up if not _unmounted([disk], probes)]
     return Verdict(refused=refused, lost=(*given_up, *(() if refused else unconfigured)))
+
+
+def follow_moves(owned: Sequence[OwnedDisk], probes: Sequence[DiskProbe]) -> list[OwnedDisk]:
+    """Return the list with the paths at which the disks are now, or are now expected.
+
+    A path that a disk has left stays listed, so that its bare mount point becomes no new disk.
+    """
+    found = {probe.disk_id: probe for probe in reversed(probes) if probe.disk_id}
+    at = {probe.path: probe for probe in probes}
+    in_use = [disk for disk in owned if not (disk.given_up or disk.removed)]
+    moved = [
+        disk
+        for disk in in_use
+        if disk.disk_id in found and (disk.path not in at or at[disk.path].disk_id != disk.disk_id)
+    ]
+    taken = {found[disk.disk_id].path for disk in moved}
+    displaced = [d for d in in_use if d.disk_id and d.disk_id not in found and d.path in taken]
+    result = [disk for disk in owned if disk not in (*moved, *displaced)]
+    for disk in moved:
+        if (probe := at.get(disk.path)) and not probe.disk_id:
+            if displaced:
+                result.append(
+                    replace(displaced.pop(), path=disk.path, mount_point=disk.mount_point)
+                )
+            elif disk.unmounted_text(probe.mount_point):
+                result.append(
+                    OwnedDisk(
+                        disk_id="", path=disk.path, given_up=True, mount_point=disk.mount_point
+                    )
+                )
+        result.append(replace(disk, path=found[disk.disk_id].path, mount_point=msgspec.UNSET))
+    return result + displaced
 
 
 def unlisted(probes: Iterable[DiskProbe]) -> tuple[OwnedDisk, ...]:

@@ -28,7 +28,7 @@ from cfs.fs.disk.advice import plain, remedy_of
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.identity import identify, read_disk_id, read_identity
 from cfs.fs.store.layout import DiskHandle, DiskPath
-from cfs.fs.store.ledger import DiskProbe, Ledger, OwnedDisk, Verdict, check_disks
+from cfs.fs.store.ledger import DiskProbe, Ledger, OwnedDisk, Verdict, check_disks, follow_moves
 from cfs.fs.store.sharing import Sharing
 from cfs.net.log import LOG
 from cfs.net.ports import Entropy, Threads, WallClock
@@ -343,8 +343,10 @@ class DiskOpener:
         if self._ledger is None:
             unusable = {probe.path: probe.unusable for probe in probes if probe.unusable}
             return Verdict(refused=unusable, lost=())
-        directory = self._ledger.directory
-        return check_disks(self._ledger.read(), probes, served=self._served(), directory=directory)
+        listed: Sequence[OwnedDisk] | None = self._ledger.read()
+        if listed and set(moved := follow_moves(listed, probes)) != set(listed):
+            self._ledger.write(listed := moved)
+        return check_disks(listed, probes, served=self._served(), directory=self._ledger.directory)
 
     def _open(self, path: DiskPath, handle: DiskHandle | None) -> bool:
         try:

@@ -19,7 +19,7 @@ from cfs.fs.disk.memory import MemoryDirectory, MemoryStateFile
 from cfs.fs.disk.whole import RealStateFile
 from cfs.fs.store import identity
 from cfs.fs.store.layout import path_of
-from cfs.fs.store.ledger import FILE_NAME, DiskProbe, Ledger, OwnedDisk, check_disks
+from cfs.fs.store.ledger import FILE_NAME, DiskProbe, Ledger, OwnedDisk, check_disks, follow_moves
 from cfs.fs.store.service import StorageService
 
 from .test_service import CLUSTER, World, fragment
@@ -56,6 +56,33 @@ def test_only_a_listed_disk_is_accepted_at_a_listed_path():
         )
         assert "".join(sorted(verdict.refused)) == refused, name
         assert "".join(disk.disk_id for disk in verdict.lost) == lost, name
+
+
+@pytest.mark.parametrize(
+    ("actual", "refused", "listed"),
+    [
+        ("a1 b2 c3", "", "a1 b2 c3"),
+        ("a2 b1 c3", "", "a2 b1 c3"),
+        ("a2 b3 c", "c", "a2 b3 c1"),
+        ("a3 b c", "bc", "a3 b2 c1"),
+        ("a b1 c", "ac", "a2 b1 c3"),
+        ("a1 b2 c d3", "c", "a1 b2 c d3"),
+        ("a1 b1 c3", "b", "a1 b2 c3"),
+    ],
+)
+def test_no_mount_point_that_a_disk_has_left_becomes_a_disk(actual: str, refused: str, listed: str):
+    disks = [
+        OwnedDisk(disk_id=d[1], path=f"/{d[0]}", mount_point=f"/{d[0]}") for d in ("a1", "b2", "c3")
+    ]
+    probes = [
+        DiskProbe(path=f"/{d[0]}", disk_id=d[1:], mount_point=f"/{d[0]}" if d[1:] else "/")
+        for d in actual.split()
+    ]
+    for _ in range(2):  # the node lists the new paths, and polls again
+        disks = follow_moves(disks, probes)
+        verdict = check_disks(disks, probes, served=True, directory="/node")
+        assert ("".join(sorted(verdict.refused)).replace("/", ""), verdict.lost) == (refused, ())
+        assert " ".join(sorted(disk.path[1:] + disk.disk_id for disk in disks)) == listed
 
 
 def test_no_fault_of_the_list_lets_an_empty_mount_point_pass_for_a_disk():
@@ -186,6 +213,19 @@ def test_the_other_disks_serve_and_a_remounted_disk_is_opened(tmp_path: Path, mo
     [warning] = world.serve("a", "b", missing="b")
     assert f"disk {tmp_path}/b (id " in warning
     assert world.serve("a", "b") == []
+
+
+def test_a_missing_disk_is_expected_where_the_one_at_its_path_was(tmp_path: Path):
+    world = Node1(tmp_path)
+    world.serve("a", "b")
+    missing, _ = world.ledger().read() or ()
+    shutil.rmtree(tmp_path / "a")
+    (tmp_path / "b").rename(tmp_path / "a")
+    (tmp_path / "b").mkdir()
+    for _ in range(2):
+        [warning] = world.serve("a", "b")
+        assert f"disk {tmp_path}/b (id {missing.disk_id})" in warning
+        assert not list(tmp_path.glob("b/*"))
 
 
 def fail_openings(monkeypatch, name: str, codes: list[int]) -> None:
