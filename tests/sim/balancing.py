@@ -6,13 +6,14 @@ import errno
 import sys
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import trio
 
 from cfs.core.errors import Refused
 from cfs.core.root import commands
-from cfs.fs.root.storage.disk_balance import KIND
+from cfs.fs.root.storage.disk_balance import KIND, DiskBalance
 from cfs.fs.store import stats
 from tests.sim import healing
 from tests.sim.copies import run_scenario, stopped
@@ -60,6 +61,42 @@ async def a_full_machine_gets_a_disk(scene: Scene) -> None:
     jobs = await jobs_of(scene)
     await trio.sleep(30)
     assert (stored(scene), await jobs_of(scene)) == (sizes, jobs)
+
+
+async def a_disk_arrives_as_the_job_ends(scene: Scene) -> None:
+    await fill(scene, "old", 30)
+    balance, arrivals = DiskBalance.balance, [SMALL]
+
+    async def then_add(*arguments: Any) -> Any:
+        outcome = await balance(*arguments)
+        if arrivals:
+            ended.set()
+            await added.wait()
+        return outcome
+
+    ended, added = trio.Event(), trio.Event()
+    with patch.object(DiskBalance, "balance", then_add):
+        await add_disks(scene, SMALL)
+        await ended.wait()
+        await add_disks(scene, arrivals.pop())
+        added.set()
+    await at_rest(scene)
+    assert is_even(sizes := stored(scene)), sizes
+
+
+async def a_full_machine_gets_a_wider_profile(scene: Scene) -> None:
+    """The old data is on a few disks, so its conversion frees only those, and fills the others."""
+    await scene.cluster.operate(commands.Set(name="uneven_share", value=0))
+    await fill(scene, "old")
+    await add_disks(scene, *[SMALL] * 4)
+    await at_rest(scene)
+    await fill(scene, "new", 46)
+    await scene.cluster.operate(commands.Set(name="uneven_share", value=0.1))
+    await scene.command("profile_set", data=4, parity=2)
+    await status_with(scene, lambda status: status.disks_survive == 2, 400)
+    await at_rest(scene)
+    assert disks_survived(scene) == 2
+    await healing.write(scene, "last", 10, FILE_BYTES)
 
 
 async def only_a_rebalance_moves_data_if_the_setting_says_so(scene: Scene) -> None:
@@ -162,6 +199,8 @@ async def a_drain_ends_when_its_disk_is_replaced(scene: Scene) -> None:
 
 
 SHAPES = {
+    a_disk_arrives_as_the_job_ends: shape((SMALL,) * 3),
+    a_full_machine_gets_a_wider_profile: shape((SMALL,) * 2, profile="1+1"),
     a_drain_leaves_room_for_a_rebuild: shape((SMALL,) * 5),
     a_drain_ends_when_its_disk_is_replaced: shape((SMALL,) * 4),
     a_full_machine_gets_a_disk: shape((SMALL,) * 3),

@@ -122,8 +122,12 @@ def balanced(spaces: Mapping[str, Space], depth: int) -> dict[str, Space]:
 
 
 def imbalance(spaces: Mapping[str, Space], depth: int) -> Imbalance:
-    """Estimate what the moves between a node's devices would cost and gain."""
-    if len(spaces) <= depth:  # every device has a fragment of every segment
+    """Estimate what the moves between a node's devices would cost and gain.
+
+    With exactly `depth` devices, only replicas and data of a narrower profile can move. The devices
+    hold different amounts only if there is such data.
+    """
+    if len(spaces) < max(2, depth):
         return Imbalance()
     wanted = balanced(spaces, depth)
     surplus = {device: space.stored - wanted[device].stored for device, space in spaces.items()}

@@ -5,7 +5,7 @@ changes. The job sets the pace, and repeats a node's passes until one moves noth
 follow from the disks' present contents, so the job needs no stored cursor.
 
 The heartbeats give only an estimate: storage classes may keep a node uneven. The imbalance that a
-job has left is therefore accepted for a while, unless the node's disks change.
+job has left is therefore accepted for a while, unless the node's disks or stacks change.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from cfs.core.root import records
 from cfs.core.root.rates import default_rate
 from cfs.core.root.records import JobState, NodeRecord
 from cfs.core.root.settings import read_settings
-from cfs.fs.root.cluster.health.detector import Detector, disks_lacking
+from cfs.fs.root.cluster.health.detector import Detector, disks_lacking, lacks_fragments
 from cfs.fs.root.runtime.feature import Duty, Feature
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.runtime import Runtime
@@ -194,12 +194,13 @@ class DiskBalance:
             record = records.get(self._replica.state, NodeRecord, key)
             return goes_on() and record is not None and self._is_ready(record)
 
+        disks = self._disks_of(node)  # the passes may miss a disk that arrives later
         outcome = await self.balance(node, context, is_wanted)
         await trio.sleep(POLL_S)
         if outcome.error:
             raise Unavailable(f"some data cannot be moved yet: {outcome.error}")
         if outcome.is_complete:
-            disks, until = self._disks_of(node), trio.current_time() + ACCEPTED_S
+            until = trio.current_time() + ACCEPTED_S
             self._accepted[node.node_id] = _Accepted(disks, self._imbalance(node), until)
         return outcome.is_complete
 
@@ -247,11 +248,17 @@ class DiskBalance:
     def _is_ready(self, record: NodeRecord) -> bool:
         """Return whether a node's disks may be balanced now. A drain or a repair comes first.
 
-        A repair that fails may need the space, and so may clients while a disk is missing.
+        A repair that fails may need the space, and so may clients while a disk is missing. But if
+        every device is due a fragment of each segment, the repair itself evens them out.
         """
         node = record.node
         store = self._store_of(node)
         if store is None or node.state != NodeState.IN or any(d.draining for d in store.disks):
+            return False
+        is_incomplete = disks_lacking(record, store) or lacks_fragments(record, store)
+        if is_incomplete and len(balance.spaces_of(store.disks)) <= max(
+            self._depths_of(node).values()
+        ):
             return False
         for job in self._jobs.active("repair"):
             if job.spec.get("node") == node.name and job.state == JobState.RUNNING:
@@ -265,7 +272,8 @@ class DiskBalance:
     def _disks_of(self, node: Node) -> object:
         store = self._store_of(node)
         disks = store.disks if store else ()
-        return {disk.disk_id for disk in disks if disk.usable and not disk.slow_ms}, node.labels
+        takers = (d for d in disks if d.usable and not (d.slow_ms or d.draining))
+        return {(d.disk_id, d.hardware) for d in takers}, node.labels, self._depths_of(node)
 
     def _imbalance(self, node: Node) -> Imbalance:
         """Return the imbalance of a node's disks, for the storage class in which it is worst."""

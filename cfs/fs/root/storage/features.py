@@ -275,6 +275,7 @@ class Storage:
             shards=shards,
             data=data,
             free=self.collector.free,
+            supplies=self._plans.supplies,
         )
         relink = Relinker(
             replica=replica, view=runtime.view, calls=runtime.calls, shards=shards, data=data

@@ -15,12 +15,12 @@ from cfs.core.api.moving import Held
 from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import NotFound
-from cfs.core.ids import ChunkId
+from cfs.core.ids import ChunkId, class_of_segment
 from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import results
 from cfs.core.place.repair import Copies
 from cfs.core.segment import container
-from cfs.fs.root.storage.segments.rewriter import DataPath, Rewriter
+from cfs.fs.root.storage.segments.rewriter import ROOM_WAITS_MAX, DataPath, Rewriter
 
 OLD, NEW = b"o" * 8 + bytes(8), b"n" * 8 + bytes(8)
 GROUP = 40
@@ -44,6 +44,7 @@ class Cluster:
         self.scans = 0
         self.switched: list[int] = []
         self.named = False
+        self.measurements = self.full_for = 0
         self.state = SimpleNamespace(get=lambda _key: None)
         cluster = cast("Any", self)
         self.rewriter = Rewriter(
@@ -53,6 +54,7 @@ class Cluster:
             shards=cluster,
             data=DataPath(cluster, cluster, trio.lowlevel.checkpoint),
             free=self.free,
+            supplies=self.supplies,
         )
         self.context = cast(
             "Any",
@@ -67,6 +69,12 @@ class Cluster:
                 pace_node=None,
             ),
         )
+
+    def supplies(self) -> list[Any]:
+        self.measurements += 1
+        room = len(WHOLE) * (self.measurements > self.full_for)
+        each = SimpleNamespace(number=class_of_segment(OLD))
+        return [SimpleNamespace(storage_class=each, coded_room=lambda: room)]
 
     def degraded(self) -> int:
         return 0
@@ -164,6 +172,15 @@ def test_a_segment_committed_after_its_group_was_scanned_is_rewritten(
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     assert cluster.switched == list(referred_at)
     assert cluster.scans == COLLECTED_AFTER
+
+
+@pytest.mark.parametrize(("full_for", "measurements"), [(0, 1), (3, 4), (99, ROOM_WAITS_MAX)])
+def test_a_batch_waits_a_limited_time_for_free_space(full_for: int, measurements: int) -> None:
+    cluster = Cluster((1,))
+    cluster.full_for = full_for
+    clock = trio.testing.MockClock(autojump_threshold=0)
+    trio.run(cluster.rewriter.run, cast("Any", None), cluster.context, clock=clock)
+    assert (cluster.measurements, cluster.switched) == (measurements, [1])
 
 
 def test_an_unreadable_segment_is_a_finding_and_is_not_waited_for() -> None:

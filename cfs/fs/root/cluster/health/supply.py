@@ -207,6 +207,15 @@ class Supply:
             return None
         return self._positions_left(node_id, self._fill_share, rebuilt=node_id in self._lacking)
 
+    def coded_room(self) -> float:
+        """Return the data that fits erasure-coded on those nodes that no writer can avoid."""
+        profile, rooms = self.storage_class.profile, [math.inf]
+        for node_id, disks in self._disks.items():
+            if count := min(members[: profile.total].count(node_id) for members in self.lists):
+                free = (space.free for space in balance.spaces_of(disks).values())
+                rooms.append(profile.data * stacking.spread(free, count))
+        return min(rooms)
+
     def full_nodes(self) -> set[int]:
         """Return the running nodes that have no room for another position."""
         rooms = {node_id: self.room(node_id) for node_id in self._disks}
@@ -217,7 +226,7 @@ class Supply:
 
         A disk that replaces another may get as full as that was.
         """
-        if self.devices(node_id) < self.depth(node_id):
+        if self.is_diskless(node_id):
             return 0
         if node_id not in self._shrunk or not self.position_bytes:
             return None

@@ -8,10 +8,14 @@ it referenced and rewrites it, or it is condemned and the late client uploads it
 
 Storage nodes list only the segments to convert, so the job needs no cursor, and its cost at the
 root leader is proportional to them. Later scans cover only the ids where the last one found any.
+
+On nearly full disks the job waits for the collector and for the balancing of disks. Its writes are
+spread evenly, but the old segments may free only a few disks.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import filterfalse
@@ -23,6 +27,7 @@ from cfs.core.api.cluster import NodeState, Profile, Role
 from cfs.core.api.repack import Source
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import BucketUnavailable, Unavailable
+from cfs.core.ids import class_of_segment
 from cfs.core.place import classes
 from cfs.core.root import commands
 from cfs.core.root.rates import default_rate
@@ -30,6 +35,7 @@ from cfs.core.root.records import NodeRecord, get_counters
 from cfs.core.segment.container import built_length
 from cfs.fs.data.fragments import Segment
 from cfs.fs.data.sender import REPLICATE_BYTES_MAX, intended_encoding
+from cfs.fs.root.cluster.health.supply import Supply
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
@@ -45,6 +51,8 @@ BATCH_BYTES = 4 << 20
 """Bytes of small data segments that are re-encoded together in one batch."""
 WAIT_S_MIN = 2.0
 WAIT_S_MAX = 30.0
+ROOM_WAITS_MAX = 15
+"""How often a batch waits `WAIT_S_MIN` for free space. It then tries the disks' reserves."""
 
 
 @dataclass(slots=True)
@@ -64,6 +72,9 @@ class _Work:
     rewritten: int = 0
     unreadable: set[bytes] = field(default_factory=set)
     """The data segments with too few fragments left to read, which the job reports as problems."""
+    room: dict[int, float] = field(default_factory=dict)
+    """By storage class, the bytes that may be written before the free space is measured again."""
+    measuring: trio.Lock = field(default_factory=trio.Lock)
 
 
 class Rewriter:
@@ -81,7 +92,9 @@ class Rewriter:
         shards: Shards,
         data: DataPath,
         free: Callable[[Iterable[bytes]], None],
+        supplies: Callable[[], Sequence[Supply]],
     ) -> None:
+        self._supplies = supplies
         self._replica = replica
         self._mover = mover
         self._fragments = fragments
@@ -155,6 +168,7 @@ class Rewriter:
         context.total = max(context.total, context.done + sum(s.length for s in due))
 
         async def rewrite(batch: list[Segment]) -> None:
+            await self._await_room(work, batch)
             context.message = f"{work.rewritten} segments re-encoded"
             await context.pace(2 * sum(s.length for s in batch))
             await self._rewrite(work, batch)
@@ -162,6 +176,21 @@ class Rewriter:
 
         await run_until_error(rewrite, batches(due), at_once=self._relocator.width)
         return {group for name, (group, _) in old.items() if name not in work.unreadable}
+
+    async def _await_room(self, work: _Work, batch: list[Segment]) -> None:
+        """Wait for the space of a batch. A refused write would leave fragments that take more."""
+        number, size = class_of_segment(batch[0].segment_id), sum(s.length for s in batch)
+        async with work.measuring:
+            for _ in range(ROOM_WAITS_MAX):
+                if work.room.get(number, 0) >= size:
+                    break
+                if number in work.room:  # the heartbeats must show the last writes
+                    work.context.message = "waiting for free space"
+                    await trio.sleep(WAIT_S_MIN)
+                own = (each for each in self._supplies() if each.storage_class.number == number)
+                room = min((each.coded_room() for each in own), default=math.inf)
+                work.room[number] = max(room / 2, min(room, size))  # clients write too
+            work.room[number] -= size
 
     async def _old_segments(
         self, groups: Sequence[int], after: bytes
