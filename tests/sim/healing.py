@@ -315,6 +315,39 @@ async def one_machine_heals(scene: Scene) -> None:
     await readable_without(scene, ("storage1", 2))
 
 
+async def one_spare_for_two_dead_disks(scene: Scene) -> None:
+    await begin(scene, 1)
+    await write_mixed(scene, "before")
+    async with stopped(scene.cluster, machine := scene.cluster.machines["storage1"]):
+        kill_disk(scene, "storage1", 1)
+        machine.replace_failed_disks()
+        (away := machine._all_disks()[2]).vanish()
+    await status_with(scene, lambda status: status.disks_survive == 0)
+    status = await status_with(scene, lambda status: status.disks_survive == 1)
+    assert (status.health, "lacks 1 of 6" in str(status.problems)) == ("degraded", True)
+    assert fewest_spare_fragments(scene) == 1
+    async with stopped(scene.cluster, machine):
+        away.reappear()
+    await status_with(scene, lambda status: status.disks_survive == 2, 30)
+    assert fewest_spare_fragments(scene) == 2
+    assert_separated(scene)
+
+
+def fewest_spare_fragments(scene: Scene) -> int:
+    """Return how many fragments the worst segment of a file has beyond those that a read needs."""
+    rows = [
+        (segment, index, entry.data)
+        for committer in scene.cluster.machines["storage1"].node.service.committers()
+        for segment, index, entry in committer.disk.index.after(b"", 0)
+    ]
+    used = truth.referenced(checks.leaders(scene.cluster))
+    return min(
+        len({index for other, index, _ in rows if other == segment}) - data
+        for segment, _, data in rows
+        if segment in used
+    )
+
+
 async def an_idle_disk_dies(scene: Scene) -> None:
     """No write meets the fault, so the disk's index still lists all its fragments."""
     await begin(scene, 8)
@@ -451,6 +484,7 @@ async def a_stack_is_tiered_and_classed(scene: Scene) -> None:
 LARGE = (64 * MIB,)
 SHAPES = {
     one_machine_heals: shape(LARGE * 3),
+    one_spare_for_two_dead_disks: shape(LARGE * 6, profile="4+2"),
     an_idle_disk_dies: shape(LARGE * 4),
     a_read_only_disk_has_the_last_copies: shape(LARGE * 4),
     a_read_only_disk_is_drained: shape(LARGE * 4),

@@ -59,6 +59,12 @@ def lacking(
     return [i for i in dict.fromkeys((*leaving, *unused)) if i not in held][: max(0, count)]
 
 
+def room_in_stack(copies: Copies, members: Sequence[int], node: int, devices: int) -> int:
+    """Return how many more fragments of a segment a node with so many devices can keep apart."""
+    held = sum(holder == node and row.sound for holder, row in copies.held)
+    return max(0, devices - held + len(misplaced(copies, members, node)))
+
+
 def misplaced(copies: Copies, members: Sequence[int], node: int) -> list[Held]:
     """Return the fragments of a segment that a node has, but that do not belong there."""
     rows = [row for holder, row in copies.held if holder == node]

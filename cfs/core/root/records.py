@@ -147,7 +147,10 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     stray: bool = False
     """Whether the node may hold fragments that now belong elsewhere, as after being OUT."""
     disks: tuple[bytes, ...] = ()
-    """The ids of the node's disks; a missing one triggers a repair."""
+    """The ids of the node's disks; a missing one triggers a repair.
+
+    After a partial rebuild, ids that no disk has stand for the devices that the node still lacks.
+    """
     mended_ms: int = 0
     """The time of the node's latest loss of fragments that has since been repaired.
 

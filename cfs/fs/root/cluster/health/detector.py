@@ -61,6 +61,15 @@ def disks_lacking(record: NodeRecord, stats: StoreStat) -> int:
     return sum(disk not in usable for disk in record.disks)
 
 
+def vacancies(count: int) -> tuple[bytes, ...]:
+    """Return ids that stand for the devices that a node lacks after a partial rebuild.
+
+    They are in `NodeRecord.disks`, and no disk has them. The lost disks' own ids would not do: if
+    one returned, its fragments might be those that were rebuilt, and not those that are missing.
+    """
+    return tuple(b"vacancy %d" % number for number in range(count))
+
+
 def used_of(disk: DiskStat) -> float:
     """Return the used fraction of a disk's usable capacity."""
     capacity = disk.size - disk.reserve

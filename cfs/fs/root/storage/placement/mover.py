@@ -59,6 +59,8 @@ class _Slot(NamedTuple):
     position: int
     source: int = 0
     """The node that had the position before, or 0."""
+    devices: int | None = None
+    """The devices of the position's node, if they are too few for all its fragments."""
 
 
 class Judge(Protocol):
@@ -165,14 +167,14 @@ class Mover:
         await self.move(context, (), (), risk)
 
     async def complete(
-        self, context: JobContext, node: int, groups: Iterable[int]
+        self, context: JobContext, node: int, groups: Iterable[int], devices: int | None = None
     ) -> dict[int, str]:
         """Rebuild the fragments that a storage node is missing in the given placement groups.
 
-        Returns errors by group.
+        With `devices`, it ends with at most that many of each segment. Returns errors by group.
         """
         async with self._turn(1):
-            return await self._complete(context, node, groups, self._preemption(1))
+            return await self._complete(context, node, groups, self._preemption(1), devices)
 
     @asynccontextmanager
     async def _turn(self, risk: int) -> AsyncIterator[None]:
@@ -193,11 +195,16 @@ class Mover:
         return lambda: max(self._risks, default=0) > risk or not out() <= before
 
     async def _complete(
-        self, context: JobContext, node: int, groups: Iterable[int], preempted: _Preempted = None
+        self,
+        context: JobContext,
+        node: int,
+        groups: Iterable[int],
+        preempted: _Preempted = None,
+        devices: int | None = None,
     ) -> dict[int, str]:
         placements = self.lists()
         lists = {g: placements[g].members for g in groups if node in placements[g].members}
-        slots = {g: _Slot(members, members.index(node)) for g, members in lists.items()}
+        slots = {g: _Slot(members, members.index(node), 0, devices) for g, members in lists.items()}
         return await self._fill(context, slots, preempted=preempted, is_comparison=True)
 
     # --- one round over all open moves
@@ -426,8 +433,12 @@ def _lacking(
     """Return the fragments that a slot's node must fetch, and the segments that lack too many."""
     fetches: list[Fetch] = []
     unrecoverable: list[bytes] = []
+    members, position, source, devices = slot
     for segment, copies in segments.items():
-        for index in repair.lacking(copies, *slot, source_answers=source_answers):
+        indexes = repair.lacking(copies, members, position, source, source_answers=source_answers)
+        if devices is not None:
+            del indexes[repair.room_in_stack(copies, members, members[position], devices) :]
+        for index in indexes:
             if repair.is_unrecoverable(copies, index):
                 unrecoverable.append(segment)
             else:

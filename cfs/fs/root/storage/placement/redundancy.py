@@ -32,7 +32,7 @@ from cfs.core.root.processes import require_node
 from cfs.core.root.rates import Rate, default_rate
 from cfs.core.root.records import NodeRecord, PlacementRecord
 from cfs.core.root.settings import read_settings
-from cfs.fs.root.cluster.health.detector import Detector, disks_lacking, lacks_fragments
+from cfs.fs.root.cluster.health.detector import Detector, disks_lacking, lacks_fragments, vacancies
 from cfs.fs.root.cluster.health.shortfalls import read_shortfalls
 from cfs.fs.root.cluster.health.supply import Supply
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
@@ -392,7 +392,8 @@ class Redundancy:
         """Rebuild the fragments that a node has lost, individually or with entire disks.
 
         The cursor holds the next group and a digest of the losses that the rebuild covers. Any
-        further loss restarts it. Positions that no longer fit the node move to others first.
+        further loss restarts it. Positions that no longer fit the node move to others first. If
+        it still has too few devices, each gets a fragment of every segment, and the rest waits.
         """
         node = self._find(job.spec)
         if self._excess_of(node):
@@ -406,12 +407,15 @@ class Redundancy:
         context.total = context.done + average * sum(g >= after for g in groups)
         failed: dict[int, str] = {}
         left = [g for g in groups if g >= after]
+        devices, vacant = self._shortage_of(node)
+        if vacant and not self._can_rebuild_part(node, vacant):
+            return {"node": node.name, "bytes": context.done, "groups_left": len(left)}
         while left:
             if not (count := await self._groups_that_fit(node)):
                 return {"node": node.name, "bytes": context.done, "groups_left": len(left)}
             context.message = f"{len(left)} groups of {node.name} to check"
             batch, left = left[:count], left[count:]
-            failed |= await self._mover.complete(context, node.node_id, batch)
+            failed |= await self._mover.complete(context, node.node_id, batch, devices)
             if self._losses_of(node) != covered:
                 raise Unavailable(f"the disks of {node.name} have changed: starting again")
             if not failed:
@@ -441,6 +445,29 @@ class Redundancy:
     def _excess_of(self, node: Node) -> int:
         return sum(supply.excess(node.node_id) for supply in self._plans.supplies())
 
+    def _shortage_of(self, node: Node) -> tuple[int | None, int]:
+        """Return a node's devices and how many more its stacks need, or None and 0 if they fit."""
+        supplies = (each for each in self._plans.supplies() if each.loads[node.node_id])
+        counts = ((each.devices(node.node_id), each.depth(node.node_id)) for each in supplies)
+        short = [(devices, depth - devices) for devices, depth in counts if devices < depth]
+        return max(short, key=lambda pair: pair[1]) if short else (None, 0)
+
+    def _can_rebuild_part(self, node: Node, vacant: int) -> bool:
+        """Return whether a node may lack more fragments than the `vacant` places in its stacks.
+
+        The last disk of a mirrored pair has all that it can hold, and must keep its notes.
+        """
+        record, stats = self._record({"node": node.node_id}), self._require_stats(node)
+        lacking = disks_lacking(record, stats)
+        is_in_doubt = lacks_fragments(record, stats) or record.is_unconfirmed
+        is_pair = any(
+            stacking.is_pair(members, each.storage_class.profile) and each.devices(members[0]) < 2
+            for each in self._plans.supplies()
+            for members in each.lists
+            if members[:1] == (node.node_id,)
+        )
+        return not is_pair and (lacking > vacant or (lacking == vacant and is_in_doubt))
+
     async def _groups_that_fit(self, node: Node) -> int:
         """Return how many groups a node can rebuild in one batch, and leave space for clients."""
 
@@ -458,7 +485,7 @@ class Redundancy:
         stats, record = self._require_stats(node), self._record({"node": node.node_id})
         return commands.SetDisks(
             node_id=node.node_id,
-            disks=tuple(sorted(stats.usable_disks)),
+            disks=(*sorted(stats.usable_disks), *vacancies(self._shortage_of(node)[1])),
             mended_ms=stats.lost_ms,
             verified=record.suspected,
             copied=record.sole_disks,

@@ -21,7 +21,7 @@ from cfs.core.root.rates import Rate
 from cfs.core.root.records import JobRecord, JobState, NodeRecord, get_counters
 from cfs.core.root.settings import read_settings
 from cfs.core.times import past_ms
-from cfs.fs.root.cluster.health.detector import Detector, disks_lacking, lacks_fragments
+from cfs.fs.root.cluster.health.detector import Detector, disks_lacking, lacks_fragments, vacancies
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.storage.placement.mover import Mover
@@ -241,7 +241,8 @@ class RepairScheduler:
             return
         since = self._missing.setdefault(node.node_id, now)
         overdue = now - since >= read_settings(self._replica.state).grace_s
-        overdue = overdue and node.node_id not in self._detector.in_maintenance
+        awaited = set(record.disks).difference(disks, vacancies(len(record.disks)))
+        overdue = (overdue or not awaited) and node.node_id not in self._detector.in_maintenance
         if overdue or (disks and lacks_fragments(record, stats)):
             await self.start("repair", {"node": node.name})
 
