@@ -125,6 +125,19 @@ async def a_large_file_is_watched(scene: Scene) -> None:
     await scene.check()
 
 
+async def new_data_follows_an_empty_image(scene: Scene) -> None:
+    """Zeros are stored without using the link, and so say nothing about its speed."""
+    await scene.prepare(MBIT)
+    scene.expected["/scans/image"] = bytes(16 << 20)
+    await scene.laptop.write_file("/scans/image", scene.expected["/scans/image"], sync=True)
+    copying = scene.begin(scene.write(scene.laptop, "/scans/video", 3 << 20))
+    await trio.sleep(5)
+    held = scene.laptop.client.buffer.used
+    assert 0 < held < 2 << 20, f"{held} bytes are acknowledged, but not stored"
+    assert await copying.outcome() == "ok"
+    await scene.check()
+
+
 async def the_link_slows_down_under_a_full_queue(scene: Scene) -> None:
     """The laptop keeps its leases, although a single request outlasts the grace period."""
     await scene.prepare(math.inf)
@@ -275,6 +288,7 @@ async def drawn(scene: Scene) -> None:
 SCRIPTS = (
     small_files_are_moved_in,
     a_large_file_is_watched,
+    new_data_follows_an_empty_image,
     the_link_slows_down_under_a_full_queue,
     a_throttled_link_sends_everything_once,
     one_request_takes_two_minutes,

@@ -23,7 +23,8 @@ from cfs.fs.gateway.fuse import user_table
 from cfs.fs.gateway.fuse.attachment import abort, detach
 from cfs.fs.gateway.fuse.kernel.signals import is_killed
 from cfs.fs.gateway.fuse.mount_table import KIND, Mount, mount_at, mounts, resolved
-from cfs.fs.gateway.unstored_query import GIVE_UP, Unstored, query_unstored
+from cfs.fs.gateway.unstored_query import GIVE_UP, REPORT_AT_ONCE, Unstored, query_unstored
+from cfs.fs.gateway.upload_meter import Progress
 from cfs.fs.node import processes
 from cfs.fs.node.daemons import Daemon, daemons, is_connected, keeper_of, was_revived
 
@@ -361,7 +362,9 @@ def _wait_until_stored(
     mount namespaces. In that case it is enough that all data is stored.
     """
     began = polled = time.monotonic()
-    deadline, least = began + timeout_s, None
+    deadline, progress, has_told = began + timeout_s, Progress(), False
+    if first := query_unstored(daemon.directory, REPORT_AT_ONCE):
+        progress.advances(first, time.monotonic())
     while processes.alive(daemon.pid):
         now = time.monotonic()
         if now > deadline:
@@ -371,14 +374,17 @@ def _wait_until_stored(
             polled = time.monotonic()
             if unstored is not None and not unstored and is_connected(daemon.pid):
                 return True
-            if unstored is not None and (least is None or unstored.size + unstored.changes < least):
-                if unstored.refused:
-                    return False
-                if least is not None:
-                    deadline = polled + timeout_s
-                elif unstored:
-                    typer.echo(f"waiting: {_state(unstored, mountpoint)}", err=True)
-                least = unstored.size + unstored.changes
+            if unstored is None:
+                continue
+            if unstored.refused:
+                return False
+            state = _state(unstored, mountpoint)
+            if progress.advances(unstored, polled):
+                deadline = polled + timeout_s
+                state = f"Still uploading {describe_unstored(unstored, mountpoint)}."
+            if unstored and not has_told:
+                typer.echo(f"waiting: {state}", err=True)
+                has_told = True
         time.sleep(_POLL_S)
     return True
 

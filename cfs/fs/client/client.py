@@ -59,6 +59,7 @@ from cfs.fs.client.ports import Fetches, Kernel, MapView, Uploads
 from cfs.fs.client.programs import Cause, Programs
 from cfs.fs.client.receive_buffer import ReceiveBuffer
 from cfs.fs.client.recovery_log import RecoveryLog
+from cfs.fs.client.shards.backlog import Backlog
 from cfs.fs.client.shards.lane import PendingOp
 from cfs.fs.client.shards.router import Router, new_session
 from cfs.fs.client.shards.session import CLOSE_TIMEOUT_S, Session
@@ -127,13 +128,16 @@ class Client:
         self.replies = Replies(self.inodes)
         self.router = Router(pool, view, self.limits)
         self.pacer = pacer or Pacer()
-        self.queue = Queue(self.inodes, self.limits, self.recovery_log, self.pacer, self.programs)
+        backlog = Backlog(uploader.sent_bytes)
+        self.queue = Queue(
+            self.inodes, self.limits, self.recovery_log, self.pacer, self.programs, backlog
+        )
         drops = Drops(self.inodes, self.replies, self.is_open)
         self.session = Session(
             self.router, self.replies, drops, self, self.queue, self.limits, self.pacer
         )
         self.leases = Leases(self.inodes, self.session, self.replies, self._prepare_release)
-        self.buffer = Buffer(self.limits.dirty, self.queue.backlog, lambda: self.ownership.unclean)
+        self.buffer = Buffer(self.limits.dirty, backlog, lambda: self.ownership.unclean)
         self.space = Space(self.router, self.buffer, self.limits, uploader.spare)
         self.volume_space = VolumeSpace(self.router, lambda: self.ownership.unclean)
         self.cache = Cache(

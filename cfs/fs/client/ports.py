@@ -68,6 +68,10 @@ class Uploads(Protocol):
         """Encrypt a small amount of data into an extent embedded in metadata."""
         ...
 
+    def sent_bytes(self) -> int:
+        """Return the size of all chunks stored so far, after deduplication and compression."""
+        ...
+
     def spare(self, nodes: Iterable[int]) -> None:
         """Avoid writing to these nodes unless there is no alternative."""
         ...

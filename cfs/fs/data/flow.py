@@ -90,6 +90,8 @@ class Engine:
         self.threads = threads
         self.limits = limits
         self.published = published
+        self.sent_bytes = 0
+        """The size of all chunks stored so far, after deduplication and compression."""
         self.budget = Budget(limits.bytes_in_flight)
         self.sending = trio.Semaphore(limits.segments_in_flight)
 
@@ -303,6 +305,7 @@ class Flow:
             self._release(held)
         for ref in refs:
             self.refs[ref.chunk_id] = ref
+            self._engine.sent_bytes += ref.stored
         self._settled()
         self._engine.dedupe.remember(refs)
         if not self._unpublished:

@@ -98,6 +98,10 @@ class Uploader:
         self._keys_epoch = 0
         self._publishing = 0
 
+    def sent_bytes(self) -> int:
+        """Return the size of all chunks stored so far, after deduplication and compression."""
+        return self._engine.sent_bytes
+
     def has_key(self, volume: int) -> bool:
         """Return whether data of a volume can be encrypted."""
         return self.cipher is not None and self.cipher.encrypts_for(volume)

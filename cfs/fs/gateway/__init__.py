@@ -18,4 +18,5 @@ subtree      confines a mount or export to a directory
 supervisor   notifications to systemd: readiness, and the successor of a mount daemon
 unstored     reports a client's uncommitted changes to `cfs` commands
 unstored_query  asks for that report
+upload_meter    tells a slow upload from a stalled one
 """

@@ -20,7 +20,15 @@ import msgspec
 import trio
 
 from cfs.core.errors import CfsError
-from cfs.fs.gateway.unstored_query import GIVE_UP, REPLY_TIMEOUT_S, SOCKET, Unstored, reachable
+from cfs.fs.gateway.unstored_query import (
+    GIVE_UP,
+    REPLY_TIMEOUT_S,
+    REPORT_AT_ONCE,
+    SOCKET,
+    Unstored,
+    reachable,
+)
+from cfs.fs.gateway.upload_meter import SentBytes
 from cfs.net.log import LOG
 
 if TYPE_CHECKING:
@@ -93,6 +101,7 @@ class UnstoredServer:
         self._probe = probe
         """Callback that raises CfsError if the cluster is unreachable."""
         self._give_up = give_up
+        self._sent = SentBytes()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve reports on uncommitted changes until cancelled."""
@@ -108,7 +117,10 @@ class UnstoredServer:
 
     async def _answer(self, connection: trio.socket.SocketType) -> None:
         command = await connection.recv(1)
-        report = unstored(self._client, self._root, await self._failure())
+        failure = None if command == REPORT_AT_ONCE else await self._failure()
+        report = unstored(self._client, self._root, failure)
+        if report:
+            report = msgspec.structs.replace(report, sent_bytes=self._sent.read())
         view = memoryview(msgspec.msgpack.encode(report))
         while view:
             view = view[await connection.send(view) :]

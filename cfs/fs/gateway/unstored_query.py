@@ -1,6 +1,7 @@
 """Asks a mount daemon for its uncommitted changes. It imports little; `unstored` is the server.
 
-command   one byte: `?` report; `!` report, then exit without storing
+command   one byte: `?` report; `=` report without calling the cluster; `!` report, then exit
+          without storing
 daemon    `Unstored` in msgpack, then the end of the stream
 """
 
@@ -15,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 SOCKET = "unstored.sock"
-REPORT, GIVE_UP = b"?", b"!"
+REPORT, REPORT_AT_ONCE, GIVE_UP = b"?", b"=", b"!"
 REPLY_TIMEOUT_S = 15.0
 """How long a command waits for a reply from the mount daemon, which may be busy."""
 
@@ -37,6 +38,8 @@ class Unstored(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster no longer admits this client."""
     io_errors: int = 0
     """The requests that this daemon has failed with EIO or ETIMEDOUT."""
+    sent_bytes: int = 0
+    """A total that grows while the daemon sends; see `upload_meter`."""
 
     def __bool__(self) -> bool:
         return bool(self.count or self.changes)

@@ -93,6 +93,7 @@ class Queue:
         recovery_log: RecoveryLog,
         pacer: Pacer,
         programs: Programs,
+        backlog: Backlog | None = None,
     ) -> None:
         self.programs = programs
         self.newest_of: dict[Program, PendingOp] = {}
@@ -112,7 +113,7 @@ class Queue:
         self.length = 0
         """Number of queued metadata operations."""
         self._bytes = 0
-        self.backlog = Backlog()
+        self.backlog = backlog or Backlog()
         self.lost_count = 0
         """Number of operations that failed after they were acknowledged to the application."""
 

@@ -2,7 +2,8 @@
 
 A recall waits for that work, and a crash loses it. The limit is the larger of two estimates:
 
-* the bytes stored in the last `BACKLOG_S`, which follows a busy client;
+* the bytes sent and stored in the last `BACKLOG_S`, which follows a busy client. Duplicates and
+  compression do not count, because the next data may allow neither;
 * the bytes that the link carries in that time, as measured by a *probe*: a request with padding.
 
 The client probes only when its work reaches the limit. On a local network that takes about a
@@ -19,7 +20,6 @@ from typing import Any
 
 import trio
 
-from cfs.core.api.meta import Commit, ExtentKind
 from cfs.core.errors import CfsError
 from cfs.core.meta.operations import OPERATIONS
 from cfs.net.log import LOG
@@ -45,7 +45,10 @@ Probe = Callable[[bytes], Awaitable[None]]
 class Backlog:
     """The limit, in bytes, on one client's dirty data, and on its queued operations."""
 
-    def __init__(self) -> None:
+    def __init__(self, uploaded: Callable[[], int] = int) -> None:
+        self._uploaded = uploaded
+        """Callback that returns the bytes that the client has sent to the storage nodes so far."""
+        self._counted = uploaded()
         self._nursery: trio.Nursery | None = None
         self._probe: Probe | None = None
         self._probed_bytes = math.inf
@@ -90,12 +93,9 @@ class Backlog:
         return self._limit() / REQUESTS if now < self._valid_until else math.inf
 
     def count_stored(self, ops: Iterable[Any]) -> None:
-        """Count operations that a shard has stored, with the data that they commit."""
-        count = 0
-        for op in ops:
-            count += OPERATIONS[type(op)].weight(op)
-            if type(op) is Commit:
-                count += sum(e.length for e in op.extents if e.kind is ExtentKind.CHUNK)
+        """Count operations that a shard has stored, and the data uploaded since the last."""
+        earlier, self._counted = self._counted, self._uploaded()
+        count = self._counted - earlier + sum(OPERATIONS[type(op)].weight(op) for op in ops)
         now = trio.current_time()
         self._stored.append((now, count))
         self._stored_bytes += count

@@ -218,7 +218,7 @@ class Data:
         self.fail: list[CfsError] = []
         self.count = 0
         self.session = 900
-        self.prefetched = 0
+        self.prefetched = self._sent_bytes = 0
 
     def has_key(self, volume: int) -> bool:
         return True
@@ -256,6 +256,9 @@ class Data:
         if rest and feed.whole:
             feed.on_durable([self._store(offset, rest)])
 
+    def sent_bytes(self) -> int:
+        return self._sent_bytes
+
     def spare(self, nodes: Any) -> None:
         pass
 
@@ -263,6 +266,7 @@ class Data:
         self.count += 1
         chunk_id = self.count.to_bytes(32, "big")
         self.chunks[chunk_id] = piece
+        self._sent_bytes += len(piece)
         segment = self.session.to_bytes(8, "big") + self.count.to_bytes(8, "big")
         return Extent(
             offset=offset,

@@ -2,9 +2,11 @@
 
 import math
 import os
+import socket
 from pathlib import Path
 
 import msgspec
+import pytest
 import trio
 import trio.testing
 
@@ -12,6 +14,7 @@ from cfs.cli.commands.umount import describe_unstored
 from cfs.core.errors import DeadlineExceeded
 from cfs.fs.gateway.unstored import UnstoredServer
 from cfs.fs.gateway.unstored_query import GIVE_UP, REPORT, Unstored, query_unstored
+from cfs.fs.gateway.upload_meter import COPIES_MAX, OVERHEAD_BYTES, RATE_MIN, Progress, SentBytes
 from tests.unit.fs.client.world import World, run
 
 
@@ -60,6 +63,7 @@ def test_the_report_lists_dirty_files_and_bytes(tmp_path):
                 files=("Größe/lat".encode() + b"\xe9n", "Größe/b".encode()),
                 count=2,
                 changes=report.changes,
+                sent_bytes=report.sent_bytes,
                 cause="no leader",
                 refused=True,
             )
@@ -77,3 +81,28 @@ def test_an_unreachable_daemon_is_not_an_error(tmp_path):
     assert query_unstored(tmp_path) is None
     assert query_unstored(tmp_path / "missing") is None
     assert not msgspec.msgpack.decode(msgspec.msgpack.encode({}), type=Unstored)
+
+
+def test_the_bytes_that_a_peer_has_received_are_counted_once():
+    sent = SentBytes()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        with socket.create_connection(server.getsockname()) as near, server.accept()[0] as far:
+            before = sent.read()
+            near.sendall(bytes(30_000))
+            assert len(far.recv(30_000, socket.MSG_WAITALL)) == 30_000
+            far.sendall(b"!")  # this carries the acknowledgement
+            assert near.recv(1) == b"!"
+            assert 30_000 <= sent.read() - before < 40_000
+        assert 30_000 <= sent.read() - before < 40_000
+
+
+@pytest.mark.parametrize("rate", [RATE_MIN // 4, 4 * RATE_MIN])
+def test_an_upload_is_progress_until_it_has_been_repeated_too_often(rate):
+    progress, size = Progress(), 100_000
+    steps = [
+        progress.advances(Unstored(size=size, count=1, sent_bytes=rate * second), second)
+        for second in range(1000)
+    ]
+    allowed = (COPIES_MAX * size + OVERHEAD_BYTES) // rate if rate > RATE_MIN else 0
+    assert steps == [False, *[True] * allowed, *[False] * (999 - allowed)]
+    assert progress.advances(Unstored(size=size - 1, count=1, sent_bytes=rate * 999), 1000)
