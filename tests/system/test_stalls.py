@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from cfs.fs.gateway.fuse.kernel.programs import ENDED_S
 from cfs.fs.node import processes
 from tests.system.cluster import LENIENT, cfs, cfs_as, make_accessible, paused, until
 from tests.unit.seeds import rare
@@ -155,7 +156,7 @@ def check_that_the_user_learns_why(cluster, lock, session):
 
 
 def test_a_job_that_has_lost_its_lock_changes_nothing_and_other_jobs_go_on(cluster, other):
-    """The job runs under su(1), in another session. A server has a descriptor from the job."""
+    """The job runs under su(1), in another session. A server has its log, but not its lock."""
     set_grace(cluster, 0)
     here, there = cluster.mount / "job", other / "job"
     there.mkdir()
@@ -164,7 +165,7 @@ def test_a_job_that_has_lost_its_lock_changes_nothing_and_other_jobs_go_on(clust
     script = """
         exec 8>>log; echo; read go
         echo 0 >> counter; echo 0 > counter; touch new; mv counter old; rm lock
-        /bin/echo job >&8; setsid -w /bin/echo server >&8
+        /bin/echo job >&8; setsid -w /bin/echo heir >&8; setsid -w /bin/echo server >&8 3>&-
     """
     command = ["flock", "lock", "su", "-s", "/bin/sh", "-c", script]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
@@ -176,7 +177,7 @@ def test_a_job_that_has_lost_its_lock_changes_nothing_and_other_jobs_go_on(clust
         (here / "bystander").write_text("")
         check_that_the_user_learns_why(cluster, here / "lock", job.pid)
         errors = job.communicate(b"\n", timeout=120)[1].splitlines()
-    assert len(errors) == 6, errors
+    assert len(errors) == 7, errors
     found = {path.name: path.read_text() for path in there.iterdir()}
     assert found == {"lock": "100", "counter": "101", "bystander": "", "log": "server\n"}
 
@@ -248,6 +249,63 @@ def test_sqlite_cannot_undo_what_the_next_holder_of_its_lock_has_committed(clust
         for name, beginning, program in zip(names, beginnings, programs, strict=True)
     }
     assert outcomes == dict.fromkeys(beginnings, (True, [("old",), ("next",)]))
+
+
+DAEMON = """
+import fcntl, os, sys
+lock = open("lock")
+fcntl.flock(lock, fcntl.LOCK_EX)
+if os.fork():
+    sys.exit()
+os.setsid()
+data = os.open("data", os.O_WRONLY)
+print(flush=True)
+input()
+for change in (lambda: os.write(data, b"stale"), lambda: os.mkdir("new")):
+    try:
+        change()
+    except OSError as error:
+        print(error.errno)
+"""
+
+
+@pytest.mark.acceptance
+def test_a_daemon_is_stopped_with_the_lock_that_it_took_before_setsid(cluster, other):
+    set_grace(cluster, 0)
+    here, there = cluster.mount / "daemon", other / "daemon"
+    there.mkdir()
+    for name in ("lock", "data"):
+        (there / name).write_text("first")
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    command = [sys.executable, "-c", DAEMON]
+    with subprocess.Popen(command, cwd=here, start_new_session=True, **pipes) as daemon:
+        daemon.stdout.readline()
+        daemon.wait(120)
+        with paused(cluster.pid("client")), (there / "lock").open() as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        (here / "bystander").write_text("")
+        time.sleep(3 * ENDED_S)  # the mount notices that the locking session has ended
+        errors = daemon.communicate(b"\n", timeout=120)[0].split()
+    assert errors == [b"%d" % errno.EIO] * 2
+    assert sorted(path.name for path in there.iterdir()) == ["bystander", "data", "lock"]
+    assert (there / "data").read_text() == "first"
+
+
+@pytest.mark.acceptance
+def test_pyfuse3_lists_the_name_of_a_file_that_a_silent_mount_is_writing(cluster, tmp_path):
+    set_grace(cluster, 600)
+    (cluster.mount / "listed").mkdir()
+    with (
+        cluster.mounted(tmp_path / "blind", "--binding", "pyfuse3") as mount,
+        (cluster.mount / "listed/log").open("wb", 0) as log,
+    ):
+        (mount / "listed/other").write_bytes(b"")
+        assert (mount / "listed/log").stat().st_size == 0
+        log.write(b"unsynced")
+        with ThreadPoolExecutor(1) as threads, paused(cluster.pid("client")):
+            names = threads.submit(os.listdir, mount / "listed").result(60)
+        assert sorted(names) == ["log", "other"]
+        assert (mount / "listed/log").read_bytes() == b"unsynced"
 
 
 @pytest.mark.acceptance

@@ -113,10 +113,7 @@ class HostLocks:
         return result.ino
 
     async def _poll(self, request: LockWait) -> bool:
-        client = self._client
-        reply = await client.session.read(
-            request.shard, META_LOCKWAIT, request, deadline=client.deadline()
-        )
+        reply = await self._client.session.read_blocking(request.shard, META_LOCKWAIT, request)
         return bool(reply.granted)
 
     async def _leave(self, request: LockWait) -> None:

@@ -254,6 +254,8 @@ class Locking:
             flock=flock,
             awaits_closes=not wait and self._can_await_closes(),
         )
+        if wait:
+            return (await client.session.read_blocking(shard, META_GETLOCK, request)).holder
         reply: meta.GetLockReply = await client.session.read(
             shard, META_GETLOCK, request, deadline=client.deadline()
         )
@@ -387,6 +389,7 @@ class Locking:
                 is_unsure = is_kept or (not wait and names_no_program(error))
                 if is_unsure or (rival is not None and not is_final):
                     holder = await self._ask_holders(op, deadline)
+                    deadline = self.client.deadline() if wait else deadline
                     if holder is None or is_kept:
                         await trio.sleep(pause_s if is_unsure else 0)
                         pause_s, is_final = min(PAUSE_MAX_S, 2 * pause_s), True
@@ -463,9 +466,7 @@ class Locking:
         self._waiters += 1
         try:
             while not taken:
-                reply: meta.LockWaitReply = await client.session.read(
-                    shard, META_LOCKWAIT, request(), deadline=client.deadline()
-                )
+                reply = await client.session.read_blocking(shard, META_LOCKWAIT, request())
                 taken = reply.granted and await self._take(op, record, wait=True)
         finally:
             self._waiters -= 1

@@ -14,7 +14,7 @@ program's changes back until then.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterator
 from contextvars import ContextVar
 from typing import NamedTuple, Protocol
 
@@ -54,6 +54,8 @@ UNKNOWN_CAUSE = Cause()
 
 class LockRecord(Protocol):
     """The interface of `OwnerLocks` for a program's `Tenure`."""
+
+    fhs: set[int]
 
     @property
     def protects_program(self) -> bool: ...
@@ -100,6 +102,13 @@ class Programs:
     def own_locks(self) -> frozenset[int]:
         """Return the `Tenure.files` of the current program."""
         return self.tenure(self.current()).files if self._records else _NO_FILES
+
+    def locking_handles(self) -> Iterator[tuple[int, Collection[int]]]:
+        """Yield the program and the handles of each exclusive lock that is held or was lost."""
+        for program, records in self._records.items():
+            if program:
+                yield from ((program, r.fhs) for r in records if r.protects_program)
+        yield from ((program, (fh,)) for program, fhs in self.fenced.items() for fh in fhs)
 
     def fence(self, program: int, cause: Cause = UNKNOWN_CAUSE, fh: int = NO_HANDLE) -> None:
         """Refuse a program's changes until the handle `fh` is closed, or the program has ended."""

@@ -310,7 +310,32 @@ class Session:
         with self.turns.using(0 if method is META_LOCKWAIT else ino):
             await self._queue.before_read(request, deadline)
             await self.ensure(shard, deadline)
-            return await self._call(shard, method, request, deadline)
+            began = trio.current_time()
+            try:
+                return await self._call(shard, method, request, deadline)
+            except DeadlineExceeded as error:
+                has_waited = trio.current_time() - began > self._limits.attempt_s
+                if not (ino and has_waited and self.trusted(shard)):
+                    raise
+                raise DeadlineExceeded(
+                    f"inode {ino}: timed out although shard {shard} answers; a silent client keeps "
+                    "its files for lock_grace_s, so check cfs explain and try again"
+                ) from error
+
+    async def read_blocking(
+        self, shard: int, method: Method[RequestT, ReplyT], request: RequestT
+    ) -> ReplyT:
+        """Do as `read` for a blocking lock request, which fails only if the shard does not answer.
+
+        The leader holds the request while a silent client keeps the file's lease.
+        """
+        while True:
+            deadline = trio.current_time() + self._limits.call_s
+            try:
+                return await self.read(shard, method, request, deadline=deadline)
+            except DeadlineExceeded:
+                if not self.trusted(shard):
+                    raise
 
     async def mutate(
         self, shard: int, op: Any, *, deadline: float, follow: Callable[[Lane], None] | None = None

@@ -19,11 +19,14 @@ def working_directories(device: str) -> set[int]:
     Only the kernel's cached attributes are read, so no file system, not even this process's own
     mount, gets a request. Processes in other pid namespaces may be invisible.
     """
-    found: set[int] = set()
+    pids = filter(bytes.isdigit, os.listdir(b"/proc"))  # noqa: PTH208 bytes
+    return {cached_inode(b"/proc/%s/cwd" % pid, device) for pid in pids} - {0}
+
+
+def cached_inode(link: bytes, device: str) -> int:
+    """Return the `st_ino` behind a link in /proc without a request, or 0 for another device."""
     status = ctypes.create_string_buffer(_STATX.size)
-    for pid in filter(bytes.isdigit, os.listdir(b"/proc")):  # noqa: PTH208 bytes
-        if not _libc.statx(_AT_FDCWD, b"/proc/%s/cwd" % pid, _DONT_SYNC, _STATX_INO, status):
-            ino, major, minor = _STATX.unpack(status.raw)
-            if f"{major}:{minor}" == device:
-                found.add(ino)
-    return found
+    if _libc.statx(_AT_FDCWD, link, _DONT_SYNC, _STATX_INO, status):
+        return 0
+    ino, major, minor = _STATX.unpack(status.raw)
+    return int(ino) if f"{major}:{minor}" == device else 0

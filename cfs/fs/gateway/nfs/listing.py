@@ -87,7 +87,7 @@ class Listing:
             count = max(0, room) // (_PLUS_BYTES_MIN if detailed else _ENTRY_BYTES_MIN) + 1
             after = cookie if cookie > _DOT_DOT else 0
             page = await self._files.readdir(
-                handle, after, min(count, READDIR_ENTRIES), plain=not detailed
+                handle, after, min(count, READDIR_ENTRIES), plain=not detailed, prompt=detailed
             )
             if not page:
                 return entries, True

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import math
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
@@ -15,7 +14,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api.locking import LOCK_GRACE_S, OFFSET_MAX
-from cfs.core.errors import FsError
+from cfs.core.errors import DeadlineExceeded, FsError
 from cfs.core.meta import read
 from cfs.fs.client import recovery_log
 from cfs.fs.client.files import Files
@@ -144,7 +143,7 @@ def test_a_lock_is_taken_from_a_dead_client_at_once_and_from_a_silent_one_later(
 ) -> None:
     async def scenario(world: World) -> None:
         world.lock_grace_s = grace_s
-        a, b = await world.client("a"), await world.client("b", wait_s=math.inf)
+        a, b = await world.client("a"), await world.client("b")
         ino, fh = await lock_locally(a)
         world.cut.add("a")
         began = trio.current_time()
@@ -156,6 +155,24 @@ def test_a_lock_is_taken_from_a_dead_client_at_once_and_from_a_silent_one_later(
         world.cut.clear()
         with pytest.raises(FsError, match="locks were lost"):
             await a.write(fh, 0, b"stale")
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("call", ["read", "lock", "lock without a cluster"])
+def test_only_a_blocking_lock_outwaits_a_grace_period_above_the_timeout(call: str) -> None:
+    async def scenario(world: World) -> None:
+        world.lock_grace_s = 150
+        a, b = await clients(world)
+        ino = (await a.write_file("/file", b"unsynced")).ino
+        await a.client.queue.drained()
+        world.cut.update(("a", "b") if call == "lock without a cluster" else "a")
+        if call == "lock":
+            await b.setlk(ino, 2, 0, OFFSET_MAX, WRITE, 2, wait=True)
+            return
+        with pytest.raises(DeadlineExceeded) as caught:
+            await (b.getattr(ino) if call == "read" else b.setlk(ino, 2, 0, 1, WRITE, 2, wait=True))
+        assert ("lock_grace_s" in str(caught.value)) == (call == "read")
 
     run(scenario, seeds=1)
 

@@ -12,6 +12,7 @@ contents      handlers for open files
 spans         handlers for locks, fallocate, lseek and copy_file_range
 journals      fences a database's other files when its lock is lost
 programs      wraps the dispatch table to name the program behind each change
+heirs         finds the sessions that have inherited a lock
 controls      the ioctl handler
 file_flags    the ioctls of lsattr and chattr
 operations    the dispatch table

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 from collections.abc import Awaitable, Callable
 
@@ -22,6 +23,7 @@ from cfs.fs.gateway.fuse.kernel.directories import Directories
 from cfs.fs.gateway.fuse.kernel.entries import Entries
 from cfs.fs.gateway.fuse.kernel.flags import Init
 from cfs.fs.gateway.fuse.kernel.handover import State
+from cfs.fs.gateway.fuse.kernel.heirs import Heirs
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.names import Names
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
@@ -116,6 +118,11 @@ class Operations:
             await catch_up()
         await self._contents.released(ino)
 
+    @functools.cached_property
+    def _heirs(self) -> Heirs:
+        files, control = self.replies.files, self.replies.control
+        return Heirs(files.handles, files.client.programs, lambda: control.device)
+
     def table(self, *, names_programs: bool = True) -> dict[int, Handler]:
         """Return the FUSE handlers by opcode. Opcodes without a handler fail with ENOSYS."""
         attributes, names, directories = self._attributes, self._names, self._directories
@@ -169,7 +176,7 @@ class Operations:
         }
         table |= {opcode: self._after_lookup(table[opcode]) for opcode in AFTER_LOOKUP}
         if names_programs:
-            table = with_programs(table, self.replies.files.handles)
+            table = with_programs(table, self.replies.files.handles, self._heirs)
         return with_revalidation(table, self.replies.entries, self._start)
 
     def _after_lookup(self, handler: Handler) -> Handler:
@@ -202,5 +209,5 @@ class Operations:
             nursery.start_soon(InodeLimit(replies.inodes, mountpoint, prune).run)
             if replies.control.device is not None and replies.overlay is None:  # no private mount
                 nursery.start_soon(BoundFiles(replies.files, replies.control.device).run)
-            nursery.start_soon(forget_ended, replies.files.client.ledger)
+            nursery.start_soon(forget_ended, replies.files.client.ledger, self._heirs)
             nursery.start_soon(replies.moves.run, mountpoint, replies.root or ROOT_INO)

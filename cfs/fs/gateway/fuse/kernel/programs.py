@@ -1,7 +1,8 @@
 """Tells the client which program each FUSE request comes from; see `cfs.fs.client.programs`.
 
 A program is a process session. `su -c` and `sudo` start another session for their command and wait
-for it, so that one belongs to the program that called them, whose locks it may rely on.
+for it, so that one belongs to the program that called them, whose locks it may rely on. So does a
+session that has inherited a lock (`heirs`).
 
 The kernel writes pages back in its own threads, so those belong to the program that last wrote
 through the handle, or else opened it. Callers outside the daemon's pid namespace have no pid, and
@@ -26,6 +27,7 @@ from cfs.fs.client.handles import Handles
 from cfs.fs.client.programs import CURRENT, USER
 from cfs.fs.gateway.fuse.callers import GROUP_CACHE_MAX, GROUP_CACHE_S, read_thread
 from cfs.fs.gateway.fuse.kernel.flags import WRITE_CACHE
+from cfs.fs.gateway.fuse.kernel.heirs import Heirs
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult, PendingReply
@@ -66,10 +68,10 @@ _CHANGES = (
 _ATTRIBUTED = (*_CHANGES, Opcode.IOCTL, Opcode.OPEN, Opcode.SETLK, Opcode.SETLKW, Opcode.TMPFILE)
 
 
-def program_of(thread: int) -> int:
+def program_of(thread: int, heirs: Heirs) -> int:
     """Return the id of the session to which a thread's process belongs."""
-    session = _session_of(thread)
-    return session and _owner_of(session, int(time.monotonic() / OWNER_S))
+    session, period = _session_of(thread), int(time.monotonic() / OWNER_S)
+    return session and heirs.program_of(_owner_of(session, period), thread, period)
 
 
 def _session_of(thread: int) -> int:
@@ -104,7 +106,7 @@ def _user_of(thread: int, _period: int) -> Caller | None:
     return Caller(found.uid, found.gid, found.groups)
 
 
-def with_programs(table: dict[int, Handler], handles: Handles) -> dict[int, Handler]:
+def with_programs(table: dict[int, Handler], handles: Handles, heirs: Heirs) -> dict[int, Handler]:
     """Wrap the FUSE handlers that open, lock or change something."""
 
     def as_writer(handler: Handler, field: int) -> Handler:
@@ -112,18 +114,18 @@ def with_programs(table: dict[int, Handler], handles: Handles) -> dict[int, Hand
             opened = handles.files.get(request.fields[field])
             is_write_back = request.opcode == Opcode.WRITE and request.fields[3] & WRITE_CACHE
             if opened is not None and request.pid and not is_write_back:
-                opened.program = program_of(request.pid) or opened.program or UNIDENTIFIED
+                opened.program = program_of(request.pid, heirs) or opened.program or UNIDENTIFIED
             return handler(request)
 
         return handle
 
-    wrapped = {int(op): _attributed(table[op], changes=op in _CHANGES) for op in _ATTRIBUTED}
+    wrapped = {int(op): _attributed(table[op], heirs, changes=op in _CHANGES) for op in _ATTRIBUTED}
     return table | wrapped | {int(op): as_writer(table[op], at) for op, at in _WRITES.items()}
 
 
-def _attributed(handler: Handler, *, changes: bool) -> Handler:
+def _attributed(handler: Handler, heirs: Heirs, *, changes: bool) -> Handler:
     def handle(request: Request) -> HandlerResult:
-        program, user = program_of(request.pid), user_of(request.pid) if changes else None
+        program, user = program_of(request.pid, heirs), user_of(request.pid) if changes else None
         tokens = CURRENT.set(program), USER.set(user)
         try:
             reply = handler(request)
@@ -141,16 +143,19 @@ async def _finish(work: PendingReply, program: int, user: Caller | None) -> byte
     return await work
 
 
-async def forget_ended(ledger: Ledger) -> None:
-    """Remove the sessions whose last process has exited from a ledger, until cancelled."""
+async def forget_ended(ledger: Ledger, heirs: Heirs) -> None:
+    """Remove the sessions whose last process has exited from both tables, until cancelled."""
     missing: set[int] = set()
     while True:
         await trio.sleep(ENDED_S)
-        known = {*ledger.stopped, *ledger.lost_copies} - {UNIDENTIFIED}
+        known = {*ledger.stopped, *ledger.lost_copies, *heirs.programs} - {UNIDENTIFIED}
         running = await trio.to_thread.run_sync(_sessions) if known else None
+        if running is not None:
+            running |= {program for heir, program in heirs.programs.items() if heir in running}
         earlier, missing = missing, set() if running is None else known - running
         for program in missing & earlier:  # one listing can miss a process that forks and exits
             ledger.ended(program)
+            heirs.programs.pop(program, None)
 
 
 def _sessions() -> set[int] | None:

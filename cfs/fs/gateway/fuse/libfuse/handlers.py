@@ -36,6 +36,7 @@ from cfs.core.errors import CfsError, FsError
 from cfs.core.meta import access
 from cfs.fs.client.databases import SHARED_MEMORY_SUFFIXES
 from cfs.fs.client.files import Files
+from cfs.fs.client.listing import Listed
 from cfs.fs.client.numbers import inode_of, reported
 from cfs.fs.gateway.errnos import LOGGED_ERRNOS, errno_of
 from cfs.fs.gateway.fuse.callers import Callers, Capability, with_root_node
@@ -397,21 +398,38 @@ class FuseHandlers(pyfuse3.Operations):
         inside = listing.seek(cookie)
         while True:
             if not inside:
-                listing.entries = await self.files.readdir(fh, cookie)
+                listing.entries = await self.files.readdir(fh, cookie, prompt=True)
                 listing.index = 0
                 if not listing.entries:
                     return
             while listing.index < len(listing.entries):
                 listed = listing.entries[listing.index]
-                attr = self.files.fresh(listed)
-                if attr is not None:
-                    entry = await self._report(attr)
-                    if not pyfuse3.readdir_reply(token, listed.name, entry, listed.cookie):
-                        return
-                    self._looked_up(attr)
+                if not await self._add_entry(listed, token):
+                    return
                 cookie = listed.cookie
                 listing.index += 1
             inside = False
+
+    async def _add_entry(self, listed: Listed, token: Any) -> bool:
+        """Add an entry to a readdir reply, unless it is deleted; return False if that is full.
+
+        pyfuse3 cannot omit delayed attributes. But Linux lists an entry that has no file type,
+        caches nothing of it, and forgets its inode at once.
+        """
+        if (attr := self.files.fresh(listed)) is not None:
+            entry = await self._report(attr)
+        elif listed.is_delayed:
+            entry = pyfuse3.EntryAttributes()
+            entry.st_ino, entry.st_mode = self._node_of(listed.ino), 0
+        else:
+            return True
+        if not pyfuse3.readdir_reply(token, listed.name, entry, listed.cookie):
+            return False
+        if attr is None:
+            self.inodes.looked_up(listed.ino)
+        else:
+            self._looked_up(attr)
+        return True
 
     async def _add_dots(self, ino: int, cookie: int, token: Any) -> bool:
         """Add `.` and `..` to a readdir reply; return False if it is full."""

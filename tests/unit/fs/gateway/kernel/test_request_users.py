@@ -24,7 +24,8 @@ def seen_user(opcode, thread, *, waits):
     async def later(request):
         return at_once(request)
 
-    table = programs.with_programs(dict.fromkeys(Opcode, later if waits else at_once), None)
+    heirs = SimpleNamespace(program_of=lambda session, *_: session)
+    table = programs.with_programs(dict.fromkeys(Opcode, later if waits else at_once), None, heirs)
     reply = table[opcode](SimpleNamespace(pid=thread))
     assert USER.get() is None
     if waits:
