@@ -375,7 +375,9 @@ class Contents:
         client, handle = self.client, self.handles.handle(fh)
         file, inode = handle.file, handle.file.inode
         handle.ledger.check_write(fh, is_write_back=True)
-        client.programs.check(handle.program)
+        mappers = self.handles.mappers(file.ino)
+        for program in (handle.program, *mappers):
+            client.programs.check(program)
         if not (inode.writable or file.unclean):
             if inode.attr is None or not inode.modes or inode.recall is not None:
                 return False
@@ -386,7 +388,7 @@ class Contents:
             return False
         count = len(pages) if self.pages_extend else min(len(pages), file.size - offset)
         if count > 0:
-            handle.note_write(client.programs)
+            handle.note_write(client.programs, mappers)
             change = file.write(offset, _first(pages, count), client.clock.time_ns())
             client.writeback.wrote(file, change)
         return True
@@ -420,6 +422,8 @@ class Contents:
             continues = self.client.ownership.split_appends.is_open(handle.file.ino)
             await self.client.pacer.wait_write(is_mapped=placed, continues=continues)
         while (count := self._buffer(handle, at, data, placed=placed)) is None:
+            for program in self.handles.mappers(handle.file.ino) if placed else ():
+                await self.client.session.confirm(program, self.client.deadline())
             await self.prepare_write(handle, at, len(data))
             if placed and handle.file.protection is not None:
                 count = await self._append_pages(fh, offset, data)
@@ -486,7 +490,10 @@ class Contents:
             handle.ledger.check_write(handle.fh, is_write_back=placed)
         if not count:
             return 0
-        if not (self.client.session.may_change(handle.program) and self.may_write(file, at, count)):
+        may_change = self.client.session.may_change
+        mappers = self.handles.mappers(file.ino) if placed else ()
+        is_allowed = may_change(handle.program) and (not mappers or all(map(may_change, mappers)))
+        if not (is_allowed and self.may_write(file, at, count)):
             return None
         # No await from here on, so the write happens under the lease just checked.
         offset = file.size if at is None else at
@@ -504,7 +511,7 @@ class Contents:
         client = self.client
         if landing is not None:
             data = landing.keep(count) or data
-        handle.note_write(client.programs)
+        handle.note_write(client.programs, mappers)
         client.volume_rates.wrote(file.volume, count)
         is_resent = placed and self.pages_are_resent and self._locks.holds_locks(file.ino)
         change = file.write(offset, data, client.clock.time_ns())

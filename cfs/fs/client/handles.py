@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterable
 
 import msgspec
 
@@ -55,8 +55,8 @@ class Handle(msgspec.Struct):
         """Whether the flags of the open suit a shared, writable mapping."""
         return self.flags & os.O_ACCMODE == os.O_RDWR
 
-    def note_write(self, programs: Programs) -> None:
-        """Record the writing program and its locks in the file's `Fate`."""
+    def note_write(self, programs: Programs, mappers: Iterable[Program] = ()) -> None:
+        """Record the writing program, any `Handles.mappers` and their locks in the file's fate."""
         file = self.file
         locks: tuple[int, ...] = (self.database,) if self.database else ()
         for record in file.inode.locks.values() if file.inode.locks else ():
@@ -64,6 +64,8 @@ class Handle(msgspec.Struct):
                 locks = (file.ino, *locks)
                 break
         file.fate.write(self.program, locks, programs.tenure(self.program))
+        for program in mappers:
+            file.fate.write(program, (), programs.tenure(program))
 
     def check_fence(self) -> None:
         """Raise EIO if this handle has lost a lock."""
@@ -215,6 +217,21 @@ class Handles:
     def may_be_mapped(self, ino: int) -> bool:
         """Return whether a file has a handle that suits a shared, writable mapping."""
         return ino in self._writing and any(h.may_be_mapped for h in self._writing[ino].values())
+
+    def mappers(self, ino: int) -> Collection[Program]:
+        """Return the programs that may have changed a file's pages, and have or had locks.
+
+        The kernel writes pages back through any handle that has mapped them.
+        """
+        programs = self._programs
+        if not (programs.lock_shards or programs.fenced):
+            return ()
+        found = {h.program for h in self._writing.get(ino, {}).values() if h.may_be_mapped}
+        return [p for p in found if p in programs.lock_shards or p in programs.fenced]
+
+    def mapped_by(self, program: int) -> set[int]:
+        """Return the files that a program may have mapped for writing."""
+        return {h.file.ino for h in self.files.values() if h.program == program and h.may_be_mapped}
 
     def is_written(self, ino: int) -> bool:
         """Return whether a file is open for writing on this client."""

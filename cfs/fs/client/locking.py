@@ -349,6 +349,8 @@ class Locking:
             for fh in self._handles.files.keys() & record.fhs:
                 if (program := record.program or self._handles.files[fh].program) is not None:
                     self.client.programs.fence(program, cause, fh)
+                    for mapped in self._handles.mapped_by(program):  # this refuses its pages
+                        try_start(self.client.nursery, self.client.kernel.invalidate, mapped)
         file = self.client.inodes.file(ino)
         if file is not None and file.fate.state is State.FORFEITED:
             self.fence_database(ino)  # the locks on its other files may be in another shard

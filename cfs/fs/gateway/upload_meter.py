@@ -20,7 +20,7 @@ RATE_MIN = 2048
 COPIES_MAX = 8
 """How often the dirty data may be sent without a commit, in fragments and in retries."""
 OVERHEAD_BYTES = 256 << 10
-"""What may be sent in addition, for requests and new connections."""
+"""The allowance for requests and new connections."""
 _BYTES_ACKED = struct.Struct("=120xQ")
 """`tcpi_bytes_acked` in Linux's `struct tcp_info`."""
 

@@ -650,7 +650,7 @@ class Lane:
             self.lock_sets.remove(waiting.tenure.files)
 
     async def _look_up_result(self, waiting: PendingOp, seq: int, acked: int) -> None:
-        """Give an operation that was cancelled in flight its result, if the shard has stored it."""
+        """Fetch the result of an operation that was cancelled in flight, if the shard has it."""
         empty = PendingOp(meta.Release(inos=()), chained=True)
         while waiting.is_in_doubt:
             try:

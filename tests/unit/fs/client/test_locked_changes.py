@@ -164,6 +164,35 @@ def test_a_truncation_under_a_lock_survives_a_reader_but_not_the_next_holder(
     run(scenario, seeds=1)
 
 
+@pytest.mark.parametrize("sent", ["at the cut", "offline", "after the return"])
+@pytest.mark.parametrize("job_opens", [os.O_RDWR, os.O_RDONLY])
+def test_pages_are_lost_with_the_lock_of_any_program_that_may_have_mapped_them(
+    sent: str, job_opens: int
+) -> None:
+    async def scenario(world: World) -> None:
+        job = await Job.start(world, "/lock", is_local=False)
+        a = job.a
+        with running(JOB):
+            await a.open(job.data, job_opens)
+        with running(BYSTANDER):
+            fh = await a.open(job.data, os.O_RDWR)  # the kernel picks this handle
+            await a.write(fh, 0, OLD)
+        await a.sync()
+        world.cut.add("a")
+        if sent == "at the cut":
+            await a.write(fh, 0, NEW, placed=True)
+        elif sent == "offline":
+            await trio.sleep(5)
+            assert a.keep_pages(fh, 0, NEW)
+        await job.stall(reads=False)
+        if sent == "after the return":
+            with contextlib.suppress(FsError):
+                await a.write(fh, 0, NEW, placed=True)
+        assert await job.b.read_file("/data") == (OLD if job_opens == os.O_RDWR else NEW)
+
+    run(scenario, seeds=1)
+
+
 @pytest.mark.parametrize("name", ["token", "counter"])
 def test_a_lost_truncation_takes_later_changes_only_if_it_cuts_data(name: str) -> None:
     """The idiom `9>lock` truncates an empty file on every machine that uses the lock."""
