@@ -26,6 +26,7 @@ import os
 import re
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 from cfs.core.errors import NotFound
 from cfs.core.segment.record import (
@@ -61,6 +62,9 @@ _ReadNow = Callable[[int, int], bytes | bytearray | None]
 _NAME = re.compile(r"(\d{8,})\.volume")
 _PLAUSIBLE_STEP = 1_000_000
 """The largest distance between file numbers that needs no evidence. It takes a PiB of writes."""
+_END_BYTES = 32 << 20
+"""How much of each end of such a file is searched for a record: twice the largest fragment."""
+_CLOSED = (errno.EACCES, errno.EPERM, errno.ETXTBSY, errno.ENOENT)
 _ZEROES = bytes(4096)
 
 
@@ -333,20 +337,28 @@ class VolumeLog:
         return own
 
     def _is_foreign(self, number: int) -> bool:
-        """Return whether a file has data, but no record of this disk."""
+        """Return whether a file is closed to this node, or is not its own by either of its ends."""
         if number >> 32:  # no record can name it
             return True
-        with contextlib.closing(self._directory.open(_name(number))) as file:
-            size = min(file.size(), 2 * VOLUME_BYTES_MAX)
-            parts = scan_volume(
-                file.pread, disk_id=self.disk_id, volume=number, start=0, size=size, verify=False
+        try:
+            file = self._directory.open(_name(number))
+        except OSError as error:
+            if error.errno not in _CLOSED:
+                raise
+            return True
+        with contextlib.closing(file):
+            is_foreign = (
+                isinstance(file, RealFile) and os.fstat(file.fileno()).st_uid != os.geteuid()
             )
-            has_data = False
-            for part in parts:
-                if not isinstance(part, Gap):
-                    return False
-                has_data = has_data or part.damaged
-            return has_data
+            scan = partial(
+                scan_volume, file.pread, disk_id=self.disk_id, volume=number, verify=False
+            )
+            for start, end in _ends(file):
+                for part in scan(start=start, size=end):
+                    if not isinstance(part, Gap):
+                        return False
+                    is_foreign = is_foreign or part.damaged
+            return is_foreign
 
     def _track_cached(self, offset: int, length: int) -> None:
         self._cached_bytes += length
@@ -394,6 +406,15 @@ def _next_extent(file: File, offset: int, size: int) -> tuple[int, int]:
         return size, size
     end = os.lseek(file.fileno(), start, os.SEEK_HOLE)
     return start - start % ALIGNMENT, min(size, aligned(end))
+
+
+def _ends(file: File) -> list[tuple[int, int]]:
+    """Return the ranges at the start and at the end of a file's data."""
+    size = file.size()
+    first = _next_extent(file, 0, size)[0]
+    middle = min(size, first + _END_BYTES)
+    last = _next_extent(file, max(middle, aligned(size - _END_BYTES)), size)[0]
+    return [(first, middle), (last, size)]
 
 
 def _name(number: int) -> str:

@@ -1,6 +1,7 @@
 """A log file is not removed or truncated on the word of an index or identity that may be wrong."""
 
 import errno
+import os
 import shutil
 from contextlib import closing
 from unittest import mock
@@ -9,6 +10,7 @@ import pytest
 
 from cfs.core.errors import Refused
 from cfs.core.levels import newest
+from cfs.fs.disk.real import RealDirectory, RealFile
 from cfs.fs.store import log_check, volume
 
 from .rig import Rig, delete, listing, make_put, store
@@ -111,6 +113,47 @@ def test_another_programs_file_with_a_similar_name_is_left_alone(path, name):
         assert_holds(disk, {*LIVE, 12})
         assert not disk.current_warnings()
     assert foreign.read_bytes() == b"a report\n" * 30_000
+
+
+def test_another_programs_file_that_cannot_be_opened_leaves_the_disk_in_use(path, monkeypatch):
+    (path / "20240101.volume").write_bytes(b"a report")
+    open_file = RealDirectory.open
+
+    def refusing(directory, name, **options):
+        if name == "20240101.volume":
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return open_file(directory, name, **options)
+
+    monkeypatch.setattr(RealDirectory, "open", refusing)
+    with closing(opened(path, newest())) as disk:
+        assert_holds(disk, set(LIVE))
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_another_users_empty_file_is_left_alone(path):
+    (foreign := path / "20240101.volume").touch()
+    os.chown(foreign, 1234, 1234)
+    with closing(opened(path, newest())) as disk:
+        assert 20240101 not in disk.log
+
+
+@pytest.mark.parametrize("has_record", [False, True])
+def test_only_the_ends_of_a_large_file_are_read(path, monkeypatch, has_record):
+    monkeypatch.setattr(volume, "_END_BYTES", 1 << 16)
+    (large := path / "20240101.volume").write_bytes(b"a report" * 500 * 1024)
+    with closing(opened(path, newest())) as disk:
+        disk_id = disk.log.disk_id
+    if has_record:  # an earlier release has appended to it
+        with large.open("r+b") as file:
+            file.truncate(0)
+            with closing(opened(path, newest())) as disk:
+                store(disk, *(make_put(n, bytes([n]) * 8000) for n in range(20, 60)))
+            file.write(b"a report" * 25 * 1024)
+    lengths, pread = [], RealFile.pread
+    monkeypatch.setattr(RealFile, "pread", lambda f, at, n: lengths.append(n) or pread(f, at, n))
+    with closing(RealDirectory(path)) as files, closing(volume.VolumeLog(files, disk_id)) as log:
+        assert (20240101 in log) == has_record
+    assert sum(lengths) < 3 << 16
 
 
 def test_a_file_with_a_distant_number_and_a_damaged_start_stays_in_the_log(path):
