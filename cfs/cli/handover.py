@@ -19,7 +19,7 @@ from cfs.cli.node_files import Pinned, acting_as, pin_entry
 from cfs.core.errors import Refused
 from cfs.fs.display.escaping import quoted
 from cfs.fs.gateway.fuse import mount_table
-from cfs.fs.meta.mirror.directory import DIRECTORY as MIRROR
+from cfs.fs.meta.mirror import directory as mirror
 from cfs.fs.node.configuration import FILE_NAME as CONFIGURATION
 from cfs.fs.store import identity, index_files, layout
 
@@ -136,8 +136,8 @@ class Transfer:
             top, *below = path.relative_to(disk.path).parts
             if top == layout.INDEX:  # a common name, which only a used disk has from CFS
                 return is_used and all(map(index_files.OWN_FILES.fullmatch, below))
-            if top == MIRROR:
-                return is_used
+            if top == mirror.DIRECTORY:
+                return is_used and all(map(mirror.OWN_FILES.fullmatch, below))
             return bool(layout.OWN_FILES.fullmatch(top) and not below)
 
         return self._directory(

@@ -323,7 +323,7 @@ def test_an_unknown_copy_stops_the_collector_and_an_overwritten_state_the_node(t
         write_durably(cluster.mount / "file", SECRET.encode() * 50_000)
 
         assert not is_held()
-        unknown = files_on(disks[0])[0].with_name("1-0.current")
+        unknown = files_on(disks[0])[0].with_name(f"1-{0:016}.current")
         unknown.write_bytes(b"damaged" * 2000)
         until(is_held, seconds=WAIT_S, what="the collector waits")
         cfs("node", "discard-mirror", unknown, "--yes")

@@ -239,6 +239,7 @@ OWN = (
     "index/fragments.db-wal",
     "index/data.mdb",
     "metadata-mirror/1-0123456789abcdef.current",
+    "metadata-mirror/2-1800000000.moved",
 )
 OTHERS = (
     "backup/etc/shadow",
@@ -246,6 +247,8 @@ OTHERS = (
     "backup/index/data.mdb",
     "lost+found/#12",
     "index/notes.txt",
+    "metadata-mirror/1-backup.current",
+    "metadata-mirror/saved/1-0123456789abcdef.current",
     "my.volume",
     "probe",
     "cfs-notes.json",

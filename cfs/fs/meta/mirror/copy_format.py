@@ -45,7 +45,7 @@ from cfs.core import levels
 from cfs.core.errors import Corrupt
 from cfs.core.formats import CHECK_BYTES, Format, has_check, with_check
 from cfs.core.mirror.lineage import Tail
-from cfs.fs.meta.mirror.directory import DIRECTORY, MirrorDirectory, RealMirrorDirectory
+from cfs.fs.meta.mirror.directory import DIRECTORY, OWN_FILES, MirrorDirectory, RealMirrorDirectory
 from cfs.net import wrapping
 from cfs.net.ports import Entropy
 
@@ -281,8 +281,8 @@ def name_of(header: Header) -> str:
 
 def node_of(name: str) -> int | None:
     """Return the id of the process whose copy has this file name; None for any other file."""
-    number = name.partition("-")[0]
-    return int(number) if number.isdecimal() and name.endswith(SUFFIXES) else None
+    is_copy = OWN_FILES.fullmatch(name) and name.endswith(SUFFIXES)
+    return int(name.partition("-")[0]) if is_copy else None
 
 
 def note_name(node_id: int, number: int) -> str:

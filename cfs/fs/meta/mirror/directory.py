@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import shutil
 from pathlib import Path
 from typing import Protocol
@@ -20,6 +21,10 @@ from cfs.fs.disk.whole import sync_directory
 from cfs.fs.store import identity
 
 DIRECTORY = "metadata-mirror"
+OWN_FILES = re.compile(
+    r"[0-9]+-([0-9a-f]{16}\.(current|outdated|rejected)|[0-9]+\.(moved|rejected))"
+)
+"""The names of the files that a node creates in it; see `copy_format`."""
 
 
 class MirrorDirectory(Protocol):
