@@ -6,7 +6,8 @@ Stored value, little endian:
     offset 4   ...   value
 
 The checksum covers the key, so a value that damage attached to another key is refused as well.
-A read cannot detect a key that damage removed; the callers' digests catch that.
+A damaged key misleads the search for others, so a read also checks the rows on both sides of what
+it returns. It cannot detect a row that damage removed; the callers' digests catch that.
 
 Invariants: a `write` is one LMDB transaction. The map grows by doubling up to `map_bytes_max`;
 growing needs every read transaction of this process closed, so all readers register here and are
@@ -36,7 +37,7 @@ import os
 import shutil
 import struct
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
@@ -163,7 +164,7 @@ class LmdbStore:
             with self._lock:
                 if self._stale:
                     self._refresh()
-                stored: bytes | None = self._reader.get(key)
+                stored = _get(self._file, self._reader, key)
             self._prefetcher.after(began)
             return None if stored is None else _check(self._file, key, stored)
         except (Corrupt, lmdb.Error):
@@ -212,6 +213,22 @@ class LmdbStore:
             self._refill()
             if sync and not self._synced:
                 self._env.sync(True)
+
+    def replace_damaged(
+        self, damaged: Collection[bytes], pairs: Iterable[tuple[bytes, bytes]]
+    ) -> None:
+        """Durably delete damaged rows and put others, in one transaction. Raises lmdb.Error.
+
+        A search may miss a damaged key, so all keys are read.
+        """
+        with self._write_lock, self._env.begin(write=True) as txn:
+            with txn.cursor() as cursor:
+                cursor.first()
+                while damaged and (key := cursor.key()):
+                    cursor.delete() if key in damaged else cursor.next()
+            for key, value in pairs:
+                txn.put(key, _pack_crc(_crc(key, value)) + value)
+        self._stale = True
 
     def bytes_used(self) -> int:
         """Return the bytes that the store occupied on disk after its last write. Never blocks."""
@@ -300,7 +317,7 @@ class LmdbStore:
 
     def _begin(self) -> _Cursor:
         with self._lock:
-            cursor = _Cursor(self._env.begin())
+            cursor = _Cursor(self._file, self._env.begin())
             self._open.add(cursor)
         return cursor
 
@@ -378,7 +395,7 @@ class View:
         with self._cursor.lock:
             if self._cursor.txn is None:
                 raise Unavailable(f"{store._file} grew under a view: open another")  # noqa: SLF001
-            stored: bytes | None = self._cursor.txn.get(key)
+            stored = _get(store._file, self._cursor.txn, key)  # noqa: SLF001
         return None if stored is None else _check(store._file, key, stored)  # noqa: SLF001
 
     def scan(
@@ -398,9 +415,10 @@ class _Cursor:
     `txn` is None once aborted. Hold `lock` to use it, and never take the store's lock meanwhile.
     """
 
-    __slots__ = ("lock", "txn")
+    __slots__ = ("file", "lock", "txn")
 
-    def __init__(self, txn: Any) -> None:
+    def __init__(self, file: Path, txn: Any) -> None:
+        self.file = file
         self.lock = threading.Lock()
         self.txn = txn
 
@@ -410,7 +428,9 @@ class _Cursor:
         """Return what `_batch` does, or None once aborted."""
         with self.lock:
             txn = self.txn
-            return None if txn is None else _batch(txn, start, end, count, reverse=reverse)
+            if txn is None:
+                return None
+            return _batch(txn, start, end, count, file=self.file, reverse=reverse)
 
     def abort(self) -> None:
         with self.lock:
@@ -432,29 +452,60 @@ def largest_map_bytes() -> int:
 
 
 def _batch(
-    txn: Any, start: bytes, end: bytes, count: int, *, reverse: bool
+    txn: Any, start: bytes, end: bytes, count: int, *, file: Path, reverse: bool = False
 ) -> tuple[list[tuple[bytes, bytes]], bool]:
-    """Read a bounded batch of key-value pairs; also return whether more may follow."""
+    """Read a bounded batch of stored pairs; also return whether more may follow.
+
+    Raises Corrupt if a neighbour of the range is damaged, or the keys are out of order.
+    """
     pairs: list[tuple[bytes, bytes]] = []
     if start >= end:
         return pairs, False
-    size = 0
+    size, previous = 0, b""
     with txn.cursor() as cursor:
-        if reverse:
-            positioned = cursor.prev() if cursor.set_range(end) else cursor.last()
-        else:
-            positioned = cursor.set_range(start) if start else cursor.first()
-        if not positioned:
-            return pairs, False
+        is_neighbour = _seek_neighbour(cursor, end if reverse else start, reverse=reverse)
         step = cursor.iterprev if reverse else cursor.iternext
         for key, stored in step(keys=True, values=True):
-            if (key < start) if reverse else (key >= end):
-                return pairs, False
-            pairs.append((key, stored))
-            size += len(stored)
-            if len(pairs) >= count or size >= _BATCH_BYTES:
-                return pairs, True
+            is_before, is_beyond = (
+                (key >= end, key < start) if reverse else (key < start, key >= end)
+            )
+            is_ordered = not previous or (key < previous if reverse else key > previous)
+            if is_before or is_beyond or not is_ordered:
+                _check(file, key, stored)
+            if is_before != is_neighbour or not is_ordered:
+                for pair in pairs[-1:]:  # it may be the damaged one
+                    _check(file, *pair)
+                raise Corrupt(f"{file}: the key {key.hex()} is out of order")
+            if is_beyond:
+                break
+            previous, is_neighbour = key, False
+            if not is_before:
+                pairs.append((key, stored))
+                size += len(stored)
+                if len(pairs) >= count or size >= _BATCH_BYTES:
+                    return pairs, True
     return pairs, False
+
+
+def _seek_neighbour(cursor: Any, key: bytes, *, reverse: bool) -> bool:
+    """Move to the row that a scan from `key` would have read last; else to its first row."""
+    if reverse:
+        if cursor.set_range(key):
+            return True
+        cursor.last()
+        return False
+    if cursor.prev() if cursor.set_range(key) else cursor.last():
+        return True
+    cursor.first()
+    return False
+
+
+def _get(file: Path, txn: Any, key: bytes) -> bytes | None:
+    """Return a stored value. Raises Corrupt if a damaged key may hide it."""
+    stored: bytes | None = txn.get(key)
+    if stored is None and _batch(txn, key, key + b"\0", 1, file=file)[0]:
+        raise Corrupt(f"{file}: the key {key.hex()} is out of order")
+    return stored
 
 
 def _crc(key: bytes, value: bytes) -> int:

@@ -35,6 +35,7 @@ from cfs.fs.node.key_check import opens_secrets
 from cfs.fs.node.mirrored_files import MasterKeyFile, MirroredFiles
 from cfs.fs.node.ports import SystemPorts
 from cfs.fs.node.process import Process
+from cfs.fs.root.runtime import ports
 from cfs.fs.store import ledger
 from cfs.net.periodic import run_periodically
 from cfs.net.supervision import keep_running
@@ -47,7 +48,7 @@ STORAGE_DIRECTORIES = ("storage", "storage1")
 """The names that `cfs node join` and `cfs up` give to the storage node beside a metadata node."""
 
 
-class MetaMirror:
+class MetaMirror(ports.Mirror):
     """Wraps a process's log directory and state store, and keeps their mirror.
 
     `is_key_in_use` confirms a new master key. A `rebuilt` node may be behind its mirror.
@@ -122,6 +123,10 @@ class MetaMirror:
     def may_be_behind(self) -> bool:
         """Return whether a data disk may have later changes, whose file data looks like garbage."""
         return self._mirror is not None and self._mirror.may_be_behind
+
+    def has_unseen_disk(self) -> bool:
+        """Return whether any data disk is still to be searched for such changes."""
+        return self._mirror is not None and self._mirror.has_unseen_disk
 
     def require_copy(self) -> None:
         """Raise Unavailable while a change of a file must not be acknowledged."""

@@ -205,8 +205,7 @@ class MetaNode:
             number=self._numbers.make,
             outgrown=process.outgrown,
             workers=process.workers,
-            may_be_behind=self.mirror.may_be_behind,
-            mirror_files=self.mirror.send_files,
+            mirror=self.mirror,
             is_main=self.IS_MAIN and isinstance(process.ports, SystemPorts),
         )
 

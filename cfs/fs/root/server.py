@@ -6,7 +6,7 @@ pool, the RPC server with `handlers`, then `run`.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from types import MappingProxyType
 
@@ -31,7 +31,7 @@ from cfs.fs.root.provisioning.service import Provisioning
 from cfs.fs.root.reports.declarations import PROBLEM_KINDS
 from cfs.fs.root.reports.service import Reports
 from cfs.fs.root.runtime.feature import Feature
-from cfs.fs.root.runtime.ports import Host
+from cfs.fs.root.runtime.ports import Host, Mirror
 from cfs.fs.root.runtime.runtime import Runtime
 from cfs.fs.root.runtime.sweep import Shards
 from cfs.fs.root.service import Number, RootService, plain_session_number
@@ -73,8 +73,7 @@ class RootServer:
         links: Links | None = None,
         number: Number = plain_session_number,
         outgrown: Mapping[tuple[str, str], str] = MappingProxyType({}),
-        may_be_behind: Callable[[], bool] = lambda: False,
-        mirror_files: Callable[[], Awaitable[None]] | None = None,
+        mirror: Mirror | None = None,
         is_main: bool = False,
     ) -> None:
         self.detector = detector = Detector(limits)
@@ -91,7 +90,7 @@ class RootServer:
             workers=workers,
             busy=detector.clients_queue,
             busy_at=detector.clients_queue_at,
-            mirror_files=mirror_files,
+            mirror=mirror,
         )
         self.replica, self.vault, self.jobs = runtime.replica, runtime.vault, runtime.jobs
         self.tables = runtime.tables
@@ -107,7 +106,7 @@ class RootServer:
             self.namespace,
             data=data,
             scrub_days=scrub_days,
-            held=lambda: self._is_arriving() or may_be_behind(),
+            held=self._is_arriving,
         )
         self.backups = Backups(runtime, self.namespace, access.reviews)
         self.sites = self._sites(runtime, links, data, access)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
+import re
 import threading
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import closing, suppress
 from pathlib import Path
 
 import lmdb
@@ -38,6 +41,26 @@ def test_flipped_bit_and_moved_value_are_refused(tmp_path: Path) -> None:
         with pytest.raises(Corrupt):
             list(store.scan(key, key + b"\0"))
     store.close()
+
+
+@pytest.mark.parametrize("replacement", [b"a", b"z"])
+def test_a_damaged_key_never_makes_a_record_seem_absent(tmp_path: Path, replacement: bytes) -> None:
+    keys = [b"key %04d" % number for number in range(0, 120, 2)]
+    with closing(LmdbStore(tmp_path)) as store:
+        store.write([(key, bytes(150)) for key in keys], sync=True)
+        assert [store.get(key + b"x") for key in (b"", *keys)] == [None] * 61
+        with store.file.open("r+b", buffering=0) as file:
+            # These are the keys of the leaves, and of the branch page above them.
+            for found in list(re.finditer(rb"key \d{4}", file.read())):
+                os.pwrite(file.fileno(), replacement, found.start())
+                for at, key in enumerate(keys):
+                    with suppress(Corrupt):
+                        assert store.get(key) is not None
+                    for reverse in (False, True):
+                        with suppress(Corrupt):
+                            rows = store.scan(key, b"key %04d" % (2 * at + 5), reverse=reverse)
+                            assert sorted(each for each, _ in rows) == keys[at : at + 3]
+                os.pwrite(file.fileno(), b"k", found.start())
 
 
 def test_unusable_file_is_named(tmp_path: Path) -> None:

@@ -138,6 +138,10 @@ class Mirror:
         self._suspects: set[DataDisk] = set()
         """The disks that had a copy which may be newer, when they were last searched."""
         self._doubt = ""
+        self.has_unseen_disk = False
+        """Whether a listed disk has not been searched for a newer copy since the start."""
+        self._has_met_copy = False
+        """Whether a disk has shown a copy of an earlier run, and so where that run has ended."""
         self._source_damage = ""
         self._copy_damage: dict[Copy, str] = {}
 
@@ -320,6 +324,7 @@ class Mirror:
             self._copies.add(copy)
             resumed[copy] = found
         if resumed:
+            self._has_met_copy = True
             self.send_files(need)
             self.store.resend(
                 sorted({k for f in resumed.values() for k, _ in f.last_write.changes})
@@ -401,7 +406,9 @@ class Mirror:
         self._is_needed = bool(need.wanted) and not need.has_peer
         self._kept = [path for path, verdict in verdicts.items() if verdict is Verdict.UNKNOWN]
         self._follow_suspects(verdicts)
+        self._has_met_copy |= any(copy.last.is_complete for _, copy in self._survey.readable())
         self._doubt = self._find_doubt(need)
+        self.has_unseen_disk = bool(need.wanted and self._survey.unseen())
         listed = {state.path: disk for disk, state in disks.items() if state.is_listed}
         for effect in self._machine.step(observed):
             self._apply(effect, live, listed, need)
@@ -424,12 +431,12 @@ class Mirror:
         """Return the reason why the node may have gone back in time unnoticed, and the remedy.
 
         A lost history had as many copies as are wanted, so fewer unseen disks cannot hide them all,
-        unless no other disk can hold a copy.
+        unless no other disk can hold a copy, or the others' copies have gone too.
         """
         if not need.wanted:
             return ""
         unseen = self._survey.unseen()
-        if len(unseen) < need.wanted and self._sound():
+        if len(unseen) < need.wanted and self._sound() and self._has_met_copy:
             unseen = []
         if away := {*unseen, *filter(self._survey.is_absent, self._suspects)}:
             paths = " and ".join(sorted(quoted(disk.path) for disk in away))

@@ -22,6 +22,7 @@ from cfs.core.kv import ViewableStore
 from cfs.core.mirror.lineage import NO_LOG, LogEnd
 from cfs.fs.disk.port import Directory, File
 from cfs.fs.disk.real import RealFile
+from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.meta.mirror.copies import Copies, Copy, Receipt
 from cfs.fs.meta.mirror.copy_format import LogSizes, LogWrite, Record, StateChanges
 from cfs.fs.meta.mirror.ending import applied_of, groups_after
@@ -33,6 +34,8 @@ PIECE_BYTES = 512 << 10
 """The size of a copied piece. A client's sync can wait behind one."""
 STRAY_KEYS = 100
 """A repair gives up after it has removed this many keys that damage has made up."""
+REPAIRED_MAX = 100_000
+"""The most records that a repair holds in memory. A store with more damage must be restored."""
 _SEGMENT = "wal-"
 _BEYOND_ALL_KEYS = b"\xff" * 512
 
@@ -319,12 +322,20 @@ class MirroredStore:
 
     def repair(self, replay: Replay, changed: set[bytes]) -> Iterator[None]:
         """Write a copy's records where they differ and have not `changed` since. Raises Corrupt."""
+        wrong: dict[bytes, bytes] = {}
+        damaged: set[bytes] = set()
         for batch in replay.records():
             with self._lock:
                 self.require_not_reverted()
-                if wrong := [(k, v) for k, v in batch if k not in changed and not self._has(k, v)]:
-                    self._store.write(wrong, sync=True)
+                wrong.update(p for p in batch if p[0] not in changed and not self._has(*p, damaged))
+            if len(wrong) > REPAIRED_MAX:
+                raise Corrupt(f"more than {REPAIRED_MAX} records are damaged")
             yield
+        with self._lock:
+            self.require_not_reverted()
+            # In one step, since a record would seem absent between the two.
+            if pairs := [pair for pair in wrong.items() if pair[0] not in changed]:
+                self._replace(damaged - changed, pairs)
         for group in applied_of(self.groups()):
             for _ in range(STRAY_KEYS):
                 if not self._remove_stray_key(group, changed):
@@ -345,14 +356,23 @@ class MirroredStore:
             with self._lock:
                 if not isinstance(key := error.detail.get("key"), bytes) or key in changed:
                     raise
-                self._store.write([(key, None)], sync=True)
+                self._replace({key}, [])
             return True
         return False
 
-    def _has(self, key: bytes, value: bytes) -> bool:
+    def _replace(self, damaged: set[bytes], pairs: list[tuple[bytes, bytes]]) -> None:
+        if isinstance(self._store, LmdbStore):
+            self._store.replace_damaged(damaged, pairs)
+        else:
+            self._store.write([*((key, None) for key in damaged), *pairs], sync=True)
+
+    def _has(self, key: bytes, value: bytes, damaged: set[bytes]) -> bool:
+        """Return whether the store has a record. Adds the key of a damaged row that is met."""
         try:
             return self._store.get(key) == value
-        except Corrupt:
+        except Corrupt as error:
+            if isinstance(found := error.detail.get("key"), bytes):
+                damaged.add(found)
             return False
 
     def _piece(self, start: bytes) -> list[tuple[bytes, bytes | None]]:

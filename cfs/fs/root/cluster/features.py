@@ -124,7 +124,7 @@ def _keys(runtime: Runtime) -> Feature:
         calls=runtime.calls,
         entropy=entropy,
         threads=runtime.threads,
-        mirror_files=runtime.mirror_files,
+        mirror_files=runtime.mirror.send_files,
     )
     return Feature(
         commands={

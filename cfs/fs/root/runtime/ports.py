@@ -159,3 +159,18 @@ class Host(Protocol):
     async def remove(self, group: int) -> None:
         """Delete a Raft replica and its state."""
         ...
+
+
+class Mirror:
+    """The metadata mirror of this node; `cfs.fs.node.meta_mirror` overrides these defaults."""
+
+    def may_be_behind(self) -> bool:
+        """Return whether a data disk may have later changes, whose file data looks like garbage."""
+        return False
+
+    def has_unseen_disk(self) -> bool:
+        """Return whether any data disk is still to be searched for such changes."""
+        return False
+
+    async def send_files(self) -> None:
+        """Make the present small files of the node durable in the copies."""

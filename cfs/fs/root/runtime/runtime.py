@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import trio
@@ -17,7 +17,7 @@ from cfs.fs.root.runtime.jobs.commands import JobCommands
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.leadership import RootLeadership, perform
 from cfs.fs.root.runtime.paths import Paths
-from cfs.fs.root.runtime.ports import Host
+from cfs.fs.root.runtime.ports import Host, Mirror
 from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
@@ -32,7 +32,6 @@ class Runtime:
     """The root group's replica, secrets, commands and jobs on one metadata node.
 
     `busy` and `busy_at` say whether clients wait at any storage node, or at a given one.
-    `mirror_files` makes the files of the node's directory durable in its mirror.
     """
 
     def __init__(
@@ -50,10 +49,10 @@ class Runtime:
         workers: Workers,
         busy: Callable[[], bool],
         busy_at: Callable[[int], bool],
-        mirror_files: Callable[[], Awaitable[None]] | None = None,
+        mirror: Mirror | None = None,
     ) -> None:
         self.node_directory = node_directory
-        self.mirror_files = mirror_files
+        self.mirror = mirror or Mirror()
         self.member = member
         self.host = host
         self.view = view

@@ -120,6 +120,8 @@ class Storage:
             held=self._collection_suspended,
             on_collected=self._on_collected,
             kept=retained.segments,
+            verify=Replicas(view=view, calls=calls).require_intact,
+            spares_orphans=runtime.mirror.has_unseen_disk,
         )
         self.tiering = Tiering(
             replica=replica,
@@ -342,6 +344,7 @@ class Storage:
         runtime = self._runtime
         return (
             self._held()
+            or runtime.mirror.may_be_behind()
             or self._namespace.growth.busy
             or relinker.in_progress(runtime.jobs.active)
             or restore_hold.is_held(runtime.replica.state)

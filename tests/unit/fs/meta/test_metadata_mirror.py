@@ -445,6 +445,21 @@ def test_a_flipped_bit_in_lmdb_is_repaired_from_the_mirror(machine, part):
     assert records_of(machine.store) == before
 
 
+def test_a_key_that_damage_has_moved_far_away_is_repaired_from_the_mirror(machine):
+    keys = [b"\0\1numbered key %03d" % number for number in range(300)]
+    machine.mirror.store.write([(key, b"value") for key in keys], sync=True)
+    before = records_of(machine.store)
+    with machine.store.file.open("r+b") as file:
+        file.seek(file.read().rindex(keys[100]) + 1)
+        file.write(b"\x81")
+    with pytest.raises(Corrupt):
+        records_of(machine.store)
+    with mock.patch.object(sources, "REPAIRED_MAX", 0), pytest.raises(Corrupt):
+        list(machine.mirror.repair())
+    list(machine.mirror.repair())
+    assert records_of(machine.store) == before
+
+
 def flip_silently(path):
     status = path.stat()
     flip(path, -2)
@@ -605,17 +620,17 @@ def test_golden_bytes_and_a_later_version(tmp_path, monkeypatch):
     assert counted.encode() == with_check(
         b"CFSMIRR\n\2" + header.encode()[9:46] + b"\3\2\1" + header.encode()[49:-4]
     )
-    directory = RealMirrorDirectory(tmp_path)
-    with closing(directory.open("1-a.current", create=True)) as file:
+    directory, name = RealMirrorDirectory(tmp_path), copy_format.name_of(header)
+    with closing(directory.open(name, create=True)) as file:
         file.append([counted.encode()])
-        assert Header.read(Reader(directory, "1-a.current")) == counted
+        assert Header.read(Reader(directory, name)) == counted
         monkeypatch.setattr(copy_format, "VERSION", 3)
         file.write_at(0, [counted.encode()])
     with pytest.raises(Newer):
-        Header.read(Reader(directory, "1-a.current"))
+        Header.read(Reader(directory, name))
     flip(files_on(tmp_path)[0], 8)
     with pytest.raises(Corrupt):
-        Header.read(Reader(directory, "1-a.current"))
+        Header.read(Reader(directory, name))
 
 
 def test_the_runs_have_golden_bytes_and_are_ignored_if_damaged_or_later():

@@ -330,12 +330,13 @@ def test_an_unreadable_copy_is_kept_and_reported(offset, wanted):
 def test_the_copy_of_an_unknown_node_stays_and_that_of_a_removed_shard_process_goes():
     machine = mirrored()
     machine.processes = Members({1, 5, 6}, {5})
-    for name in ("5-a.current", "6-a.current", "7-a.current", "notes.txt"):
+    names = [f"{node}-{'a' * 16}.current" for node in (5, 6, 7)]
+    for name in (*names, "1-saved.current", "notes.txt"):
         machine.disks["c"].write_whole(name, bytes(200))
     machine.tend()
     machine.processes = Members({1, 6}, ())
     machine.tend()
-    assert machine.disks["c"].names() == ["6-a.current", "7-a.current", "notes.txt"]
+    assert machine.disks["c"].names() == ["1-saved.current", *names[1:], "notes.txt"]
     (problem,) = machine.problems()
     assert "the cluster has no metadata node 7" in problem
 
@@ -659,9 +660,13 @@ def test_collection_goes_on_once_the_other_disks_cannot_hide_all_copies(remedy):
     if remedy == "mount":
         mount(machine, "a")
     else:
-        del machine.listed["a"]
+        for name in "ab":
+            machine.tend()
+            assert machine.mirror.may_be_behind
+            del machine.listed[name]
     machine.tend()
     assert not machine.mirror.may_be_behind
+    assert machine.mirror.has_unseen_disk == (remedy == "mount")
     assert machine.problems() == []
 
 

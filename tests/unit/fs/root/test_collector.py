@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,14 +18,15 @@ from cfs.core.api import store
 from cfs.core.api.cluster import NodeState
 from cfs.core.api.garbage import FindOrphans, Orphans, contains
 from cfs.core.api.methods import Internal, InternalReply
-from cfs.core.api.scrub import ForgetEntries
-from cfs.core.errors import CfsError, Unavailable
+from cfs.core.api.scrub import DigestReply, ForgetEntries
+from cfs.core.errors import CfsError, Corrupt, Unavailable
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import keys, queries, results
 from cfs.core.root import commands, rounds
 from cfs.core.root.records import Phase
 from cfs.fs.root.runtime.sweep import Sweep
+from cfs.fs.root.storage.checks.replicas import Replicas
 from cfs.fs.root.storage.segments.collector import (
     GRACE_S,
     HURRY_S,
@@ -161,9 +164,16 @@ class Bench:
         self.disks = Disks(cluster, nodes)
         self.worker = Worker("collector")
         self.nearly_full = False
-        self.held = False
+        self.held = self.spares_orphans = False
         self.kept: set[bytes] = set()
+        self.verified, self.verify_s, self.damage = 0, 0, ""
         self.collector = self.make()
+
+    async def verify(self) -> None:
+        self.verified += 1
+        await trio.sleep(self.verify_s)
+        if self.damage:
+            raise Corrupt(self.damage)
 
     def make(self) -> Collector:
         """Create a fresh data garbage collector, as a newly elected cluster leader would."""
@@ -183,6 +193,8 @@ class Bench:
             held=lambda: self.held,
             kept=lambda: self.kept,
             orphans=self.orphans,
+            verify=self.verify,
+            spares_orphans=lambda: self.spares_orphans,
         )
 
     def rounds(self) -> list[Any]:
@@ -341,6 +353,77 @@ def test_orphans_on_storage_are_found(tmp_path: Path) -> None:
         await b.orphans.search()
         await b.collector.collect(sweep=True)
         assert b.disks.all() == {segment(1)}
+
+    run(tmp_path, scenario)
+
+
+def test_nothing_is_freed_after_orphans_until_the_shards_prove_intact(tmp_path: Path) -> None:
+    async def scenario(b: Bench) -> None:
+        b.disks.fill(segment(1), segment(2))
+        b.shards.shards[0].noted, b.damage = {segment(2)}, "a reference is missing"
+        await b.orphans.search()
+        for _ in range(2):
+            with pytest.raises(Corrupt, match=b.damage):
+                await b.collector.collect(sweep=False)
+        assert (b.disks.all(), b.verified) == ({segment(1), segment(2)}, 1)
+        b.shards.shards[0].live, b.damage = {segment(1)}, ""
+        await trio.sleep(SWEEP_EVERY * PERIOD_S)
+        await b.collector.collect(sweep=False)
+        assert b.disks.all() == {segment(1)}
+
+    run(tmp_path, scenario)
+
+
+@pytest.mark.parametrize(
+    ("voters", "answer", "error"),
+    [
+        ((1,), "", None),
+        ((1,), "it lacks a record", "it lacks a record.*restore-meta"),
+        ((1, 2), "it lacks a record", "rebuild-meta"),
+        ((1,), None, "cannot be verified now"),
+        ((1, 2, 3), None, None),
+    ],
+)
+def test_the_groups_without_enough_replicas_are_verified(voters, answer, error) -> None:
+    async def call(_node, _method, request, **_options):
+        assert request.recount
+        assert request.repair_log
+        if answer is None:
+            raise Unavailable("it is down")
+        return DigestReply(digests={}, applied=1, term=1, damage=answer), b""
+
+    groups = SimpleNamespace(groups=[SimpleNamespace(group=1, voters=voters)])
+    view = SimpleNamespace(map=groups, node=lambda _id: SimpleNamespace(state=NodeState.IN))
+    replicas = Replicas(view=view, calls=SimpleNamespace(call=call))
+    with pytest.raises(CfsError, match=error) if error else nullcontext():
+        trio.run(replicas.require_intact)
+
+
+def test_orphans_can_be_spared_while_other_garbage_is_freed(tmp_path: Path) -> None:
+    async def scenario(b: Bench) -> None:
+        b.disks.fill(segment(1), segment(2))
+        b.shards.shards[0].noted = {segment(2)}
+        for b.spares_orphans, left in ((True, {segment(1)}), (False, set())):
+            await b.orphans.search()
+            await b.collector.collect(sweep=False)
+            assert b.disks.all() == left
+
+    run(tmp_path, scenario)
+
+
+def test_only_orphans_cost_a_verification_and_that_leaves_time_for_other_work(tmp_path) -> None:
+    async def scenario(b: Bench) -> None:
+        b.verify_s = 100
+        for number, is_noted, verified in ((1, True, 0), (2, False, 1), (3, False, 1)):
+            b.disks.fill(segment(number))
+            b.shards.shards[0].noted = {segment(number)} if is_noted else set()
+            await b.orphans.search()
+            await b.collector.collect(sweep=False)
+            assert b.verified == verified
+        assert b.disks.all() == {segment(3)}
+        await trio.sleep(1000)
+        await b.collector.collect(sweep=False)
+        assert b.disks.all() == set()
 
     run(tmp_path, scenario)
 

@@ -17,7 +17,8 @@ import trio
 from cfs.core.api.cluster import NodeState, ShardPlacement
 from cfs.core.api.methods import META_DIGEST, META_REBUILD
 from cfs.core.api.scrub import DigestOf, DigestReply, Finding, RebuildReplica
-from cfs.core.errors import CfsError, DeadlineExceeded
+from cfs.core.errors import CfsError, Corrupt, DeadlineExceeded, Unavailable
+from cfs.core.place.replicas import REPLICAS
 from cfs.core.root.findings import FindingRecord
 from cfs.fs.membership.view import ClusterView
 from cfs.net.log import LOG
@@ -75,10 +76,25 @@ class Replicas:
                     outcome += "; rebuilt from its peers"
                 except CfsError as error:
                     outcome += f"; cannot be rebuilt now: {error}"
+            elif len(group.voters) == 1:
+                outcome += f"; {_remedy(group)}" * repair
             elif not agreed:
                 outcome += "; no majority of replicas agrees, nothing was changed"
             verdict.findings.append(self._finding("replica", node, group.group, outcome, repaired))
         return verdict
+
+    async def require_intact(self) -> None:
+        """Verify all records of the groups with too few replicas, repairing them from a mirror.
+
+        Raises Corrupt, or Unavailable if a replica does not answer.
+        """
+        for group in (g for g in self._view.map.groups if len(g.voters) < REPLICAS):
+            replies = await self._digests(group, recount=True, log=False, repair_log=True)
+            for reply in replies.values():
+                if reply.damage:
+                    raise Corrupt(f"no space is freed, because {reply.damage}: {_remedy(group)}")
+            if len(replies) < len(group.voters):
+                raise Unavailable(f"a replica of group {group.group} cannot be verified now")
 
     async def _digests(
         self, group: ShardPlacement, *, recount: bool, log: bool, repair_log: bool
@@ -158,6 +174,12 @@ class Replicas:
         name = member.name if member is not None else f"node {node}"
         key = f"{kind} {name}" + (f" group {group}" if group >= 0 else "")
         return Finding(kind=kind, key=key, where=name, detail=detail, repaired=repaired)
+
+
+def _remedy(group: ShardPlacement) -> str:
+    if len(group.voters) > 1:
+        return "run cfs node rebuild-meta for the damaged node"
+    return "stop all nodes there, move the node's directory away and run cfs node restore-meta"
 
 
 def covers(group: ShardPlacement, names: Collection[str], finding: FindingRecord) -> bool:

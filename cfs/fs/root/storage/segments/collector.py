@@ -23,11 +23,14 @@ After a restore, the newest segments look like garbage. While their chunks are b
 (`relinker`), and until the hold is released (`cfs.core.root.restore_hold`), no candidates are
 gathered and open condemnations are withdrawn. Segments that a metadata backup needs (`retained`)
 count as referenced.
+
+An orphan is known only by the absence of references, which damage can cause too. So the shards are
+verified between finding orphans and collecting them, and nothing is freed while one is damaged.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from itertools import islice
 from typing import TypeVar
 
@@ -36,7 +39,7 @@ import trio
 from cfs.core.api import store
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.methods import STORE_DELETE
-from cfs.core.errors import CfsError, Refused
+from cfs.core.errors import CfsError, Corrupt, Refused
 from cfs.core.ids import ShardId, group_of
 from cfs.core.levels import DISTRIBUTED_JOBS
 from cfs.core.meta import commands as shard_commands
@@ -92,6 +95,8 @@ HOLD_POLL_S = 0.2
 A secondary site suspends collection during each replication pass. The gaps between them can be
 shorter than `GRACE_S`, so a pass that gave up would never free anything there.
 """
+VERIFY_PAUSES = 10
+"""The pause after a verification of the shards, as a multiple of its duration."""
 COMMAND_S = 15.0
 DELETE_S = 30.0
 HELD = "nothing is freed for now; cfs status and cfs admin jobs show why"
@@ -115,11 +120,14 @@ class Collector:
         held: Callable[[], bool] = lambda: False,
         kept: Callable[[], Collection[bytes]] = tuple,
         on_collected: Callable[[Iterable[bytes]], None] = lambda _segments: None,
+        verify: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
+        spares_orphans: Callable[[], bool] = lambda: False,
     ) -> None:
         """Create the garbage collector of stored data segments.
 
         `held` returns True while collection must be suspended. `on_collected` is called with the
-        segments that a round has permanently deleted. `kept` is `Retained.segments`.
+        segments that a round has permanently deleted. `kept` is `Retained.segments`, and `verify`
+        is `Replicas.require_intact`. `spares_orphans` suspends only the collection of orphans.
         """
         self._replica = replica
         self._view = view
@@ -133,6 +141,10 @@ class Collector:
         self._nearly_full = nearly_full
         self._held = held
         self._kept = kept
+        self._spares_orphans = spares_orphans
+        self._verify = verify
+        self._verify_at = 0.0
+        self._damage = ""
         self._on_collected = on_collected
         self._wake = trio.Event()
         self._round_size = SEGMENTS_PER_ROUND
@@ -272,8 +284,27 @@ class Collector:
             if not (new := await self._garbage([s for s in page if s not in free])):
                 break
             free.update(dict.fromkeys(new))
-        orphans = await self._find_orphans(max(ORPHANS_MIN, limit - len(free)), sweep=sweep)
-        return list(free | dict.fromkeys(await self._garbage(orphans)))
+        orphans: list[bytes] = []
+        if trio.current_time() >= self._verify_at:
+            if not self._spares_orphans():
+                found = await self._find_orphans(max(ORPHANS_MIN, limit - len(free)), sweep=sweep)
+                orphans = await self._garbage(found)
+            if self._damage or any(orphan not in free for orphan in orphans):
+                await self._verify_shards()
+        if self._damage:
+            raise Corrupt(self._damage)
+        return list(free | dict.fromkeys(orphans))
+
+    async def _verify_shards(self) -> None:
+        began = trio.current_time()
+        try:
+            await self._verify()
+            self._damage = ""
+        except Corrupt as error:
+            self._damage = str(error)
+        now = trio.current_time()
+        least_s = SWEEP_EVERY * self._period_s if self._damage else 0
+        self._verify_at = now + max(least_s, VERIFY_PAUSES * (now - began))
 
     async def _garbage(self, segments: list[bytes]) -> list[bytes]:
         unreferred = await self._sweep.unreferred(segments)
