@@ -18,6 +18,7 @@ from typing import Any
 import trio
 
 from cfs.core import levels
+from cfs.core.api.meta import Store
 from cfs.core.ids import Ino, shard_of
 from cfs.core.root import commands
 from cfs.fs.client.files import Files
@@ -181,6 +182,11 @@ class BaseCluster:
             case "rename":
                 old = await self._parent(files, args[0])
                 await files.rename(*old, *await self._parent(files, args[1]))
+            case "store":
+                parent, name = await self._parent(files, args[0])
+                ino = await files.whole_files.new_number(parent)
+                store = Store(parent=parent, name=name, ino=ino, mode=0o644, uid=0, gid=0)
+                await files.whole_files.store(store, data_of(number, args[1]))
             case "truncate":
                 attr = await files.walk(self.path(args[0]))
                 await files.setattr(attr.ino, size=args[1])

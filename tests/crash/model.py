@@ -12,7 +12,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-NAMES = frozenset({"create", "link", "unlink", "rename", "symlink", "mkdir", "rmdir"})
+NAMES = frozenset({"create", "link", "unlink", "rename", "symlink", "mkdir", "rmdir", "store"})
 DATA = frozenset({"write", "append", "overwrite", "fallocate", "truncate"})
 
 
@@ -197,6 +197,16 @@ class Tree:
         self.nodes[to].entries[new_name] = ino
         return (parent, to, ino) if existing is None else (parent, to, existing, ino)
 
+    def _store(self, number: int, path: str, length: int) -> tuple[int, ...]:
+        from tests.crash.table import data_of  # noqa: PLC0415 - the table is built on the model
+
+        parent, name = self._parent(path)
+        existing = self.nodes[parent].entries.get(name)
+        if existing is not None and self.nodes[existing].kind == "d":
+            raise Refused(path)
+        ino = self.nodes[parent].entries[name] = self.new_file(data_of(number, length))
+        return (parent, ino) if existing is None else (parent, existing, ino)
+
     def _fsync(self, _number: int, path: str) -> tuple[int, ...]:
         self._file(path)
         return (self.find(path),)
@@ -239,6 +249,8 @@ class Tree:
             kind, inodes = self.kinds[number], self.touched[number]
             if kind == "sync":
                 low = number
+            elif kind == "store":
+                low = number + 1
             elif kind in ("fsync", "fdatasync", "fsyncdir", "observe"):
                 related = [
                     n
@@ -260,7 +272,9 @@ class Tree:
                 kind == "sync" or (kind in ("fsync", "fdatasync") and inodes[0] == ino)
             )
             files = inodes[2:] if kind == "rename" else inodes[1:]
-            named = number < count and kind in ("link", "rename", "unlink") and ino in files
+            named = (
+                number < count and kind in ("link", "rename", "unlink", "store") and ino in files
+            )
             if synced or named:
                 low = number
         return low

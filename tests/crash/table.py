@@ -93,6 +93,7 @@ TABLE: dict[str, tuple[tuple[str | int, ...], ...]] = {
         ("A/new", "B/hard"),
         ("B", "A/new"),
     ),
+    "store": (("A/new", 900), ("A/foo", 70_000)),
     "symlink": (("A/new",), ("B/new",)),
     "mkdir": (("A/new",), ("B/new",)),
     "rmdir": (("B",), ("A/new",)),

@@ -142,7 +142,9 @@ class Fuzzer:
             return method, self._varied(request, type(request), "", rate)
         ops: list[Any] = []
         for _ in range(rng.choice((1, 1, 2, 6))):
-            kind = rng.choice([*OPERATIONS, *[meta.Create, meta.Commit, meta.Rename] * 3])
+            kind = rng.choice(
+                [*OPERATIONS, *[meta.Create, meta.Commit, meta.Rename, meta.Store] * 3]
+            )
             op = self._varied(self._valid(kind, shard), kind, "", rate)
             if kind in (meta.Commit, meta.CopyRange, meta.Charge):
                 ops.append(meta.Acquire(ino=op.ino))
@@ -166,12 +168,15 @@ class Fuzzer:
         values |= {name: draw(self._directories) for name in DIRECTORY_FIELDS}
         if kind in (meta.SetAttr, meta.SetXattr, meta.Protect, meta.Acquire, meta.Link):
             values["ino"] = draw(self._files + self._directories)
-        for name in ("Create", "Rmdir", "Unlink", "Link", "Rename"):
+        for name in ("Create", "Rmdir", "Unlink", "Link", "Rename", "Store"):
             values[f"{name}.name"] = rng.choice(NAMES)
         values["Rename.new_name"], values["Rename.flags"] = rng.choice(NAMES), rng.randrange(3)
         values["Create.mode"] = mode = rng.choice(MODES)
         values["Create.target"] = b"target" * stat.S_ISLNK(mode)
         values["Create.ino"] = draw(self._reserved) if rng.random() < 0.3 else 0
+        values["Store.ino"] = draw(self._reserved) + rng.randrange(3)
+        values["Store.mode"], values["Store.xattrs"] = 0o644, ((b"user.s3", b"{}"),)
+        values["Store.kept_as"] = rng.choice([None, (draw(self._directories), rng.choice(NAMES))])
         values["SetXattr.name"] = rng.choice([b"user.note", SPREAD_XATTR, *acl.NAMES])
         values["SetXattr.value"] = rng.choice([b"1", ACL])
         values["Extent.kind"] = rng.choice(list(meta.ExtentKind))

@@ -34,6 +34,7 @@ SAMPLES = [
     meta.UnlockHosts(first=1 << 63, last=1 << 63),
     meta.MakeAnnex(parent=2),
     meta.SetExempt(ino=5, exempt=True),
+    meta.Store(parent=2, name=b"a", ino=5, mode=0o600, uid=0, gid=0, kept_as=(3, b"b")),
     meta.Refusal(errno=1, message="no"),
 ]
 

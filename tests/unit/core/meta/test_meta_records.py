@@ -4,7 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from cfs.core.api.meta import Caller, CopyRange, ExtentKind, Lock, MakeOrphan, OpResult, Unlink
+from cfs.core.api.meta import (
+    Caller,
+    CopyRange,
+    ExtentKind,
+    Lock,
+    MakeOrphan,
+    OpResult,
+    Store,
+    Unlink,
+)
 from cfs.core.api.object_events import EventKind, ObjectEvent
 from cfs.core.errors import Corrupt, Malformed
 from cfs.core.meta import (
@@ -208,6 +217,28 @@ RECORDS = {
     "copy batch": (
         batch(CopyRange(ino=4, to=5, source=6, start=7, length=8)),
         "92059197a36f70730102019197a4636f70790405060708c093000090c2",
+    ),
+    "store batch": (
+        batch(
+            Store(
+                parent=1,
+                name=b"n",
+                ino=4,
+                mode=5,
+                uid=2,
+                gid=3,
+                xattrs=((b"x", b"y"),),
+                mtime_ns=6,
+                kept_as=(7, b"v"),
+                replaces=8,
+                keeps_versions=True,
+                cause=9,
+            )
+        ),
+        (
+            "92059197a36f7073010201919fa573746f726501c4016e04050203"
+            "9192c40178c4017990069207c4017608c0c30993000090c2"
+        ),
     ),
     "orphan batch": (
         batch(MakeOrphan(parent=1, mode=0o100600, uid=2, gid=3)),

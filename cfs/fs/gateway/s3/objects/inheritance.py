@@ -41,7 +41,7 @@ def wanted(directory: Attr, location: Location, existing: Attr | None) -> Permis
 
 
 async def settle(files: Files, attr: Attr, permissions: Permissions) -> None:
-    """Give a new file that has no final name yet its owner and permissions."""
+    """Set the owner and permissions of a new file that has no final name yet."""
     if (permissions.uid, permissions.gid) != (attr.uid, attr.gid):
         await files.setattr(attr.ino, uid=permissions.uid, gid=permissions.gid)
     if not permissions.acl:

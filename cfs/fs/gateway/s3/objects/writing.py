@@ -184,7 +184,7 @@ class Writer:
             raise (_Moved() if is_far else _moved(error)) from None
 
     async def keep(self, attr: Attr | None, version: DirEntry | None) -> None:
-        """Give an object the name of a noncurrent version, if it needs one that is free."""
+        """Link an object as a noncurrent version, if it needs a name there and that is free."""
         if attr is not None and version is not None:
             with suppress_errno(errno.EEXIST):
                 await self._files.link(attr.ino, *version)
