@@ -211,8 +211,10 @@ async def _resend(client: Client, deadline: float) -> None:
         await client.session.learn_of_losses(program, deadline)
     locks = {ino for logged in log.pending.values() for ino in logged.locks}
     await client.locks.changes.learn_of_losses(locks, deadline)
-    while (batch := _next_batch(client)) and await _send(client, batch, deadline):
-        pass
+    while batch := _next_batch(client):
+        with trio.CancelScope() as log.resending:
+            if not await _send(client, batch, deadline):
+                break
     log.doubt()
     _report_lost(client, {ino for logged in log.pending.values() for ino in logged.inos})
     for key, logged in list(log.pending.items()):

@@ -256,12 +256,12 @@ class PendingOp:
     def follows(self, lost: PendingOp) -> bool:
         """Return whether this operation must fail with an earlier one for a prefix to remain.
 
-        Data follows only the changes that its own writers had made, as in `Fate`.
+        Data is ordered only among the changes of its own writers, as in `Fate`.
         """
         if not (lost.unleased and self.unleased) or lost.sets_only_times:
             return False
         if not isinstance(self.op, meta.Commit):
-            return True
+            return not isinstance(lost.op, meta.Commit) or self.program in lost.writers
         is_own = isinstance(lost.op, CHANGES) and lost.program in self.writers
         return is_own and self.tenure.changes >= lost.tenure.changes
 

@@ -53,6 +53,8 @@ class QueueLog:
         self._inherited: set[int] = set()
         """The inodes that the operations of a killed process change."""
         self._resent = trio.Event()
+        self.resending = trio.CancelScope()
+        """Encloses the request with inherited operations, which the loss of a lock cancels."""
 
     @property
     def is_enabled(self) -> bool:
@@ -82,6 +84,7 @@ class QueueLog:
             if not logged.is_doubtful and includes(logged.locks, ino, is_holder=True):
                 logged.is_doubtful = True
                 self._write(key)
+                self.resending.cancel()
 
     def numbered(self, key: int, seq: int) -> None:
         """Record an operation's sequence number, before it is sent."""

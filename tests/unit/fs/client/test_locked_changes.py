@@ -90,6 +90,28 @@ def test_no_change_is_queued_behind_the_data_of_a_finished_job(remover: int) -> 
     run(scenario, seeds=1)
 
 
+@pytest.mark.parametrize("remover", [JOB, BYSTANDER])
+def test_a_refused_commit_undoes_only_the_removals_of_its_writer(remover: int) -> None:
+    async def scenario(world: World) -> None:
+        a, b, work = await clients(world)
+        with running(JOB):
+            fh = await a.open((await a.walk("/work/counter")).ino, os.O_WRONLY)
+            await a.write(fh, 0, NEW)
+            world.cut.add("a")
+            await a.release(fh)
+        with running(remover):
+            await a.unlink(work, b"token")
+            await a.write_file("/work/moved", NEW)
+        await b.write_file("/work/counter", OLD, sync=True)
+        world.cut.clear()
+        await trio.sleep(10)
+        names = {entry.name for entry in await b.list_directory("/work")}
+        assert names == {b"counter", b"token" if remover == JOB else b"moved"}
+        assert await b.read_file("/work/counter") == OLD
+
+    run(scenario, seeds=1)
+
+
 @pytest.mark.parametrize("loss", ["lock", "name"])
 def test_the_data_of_another_program_does_not_fail_with_a_lost_name(loss: str) -> None:
     async def scenario(world: World) -> None:

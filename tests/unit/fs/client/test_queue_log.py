@@ -233,6 +233,32 @@ def test_the_names_of_a_finished_job_are_lost_with_its_lock(mounted, rival, is_l
     mounted(scenario)
 
 
+def test_a_successor_stops_sending_names_whose_lock_it_loses_meanwhile(mounted):
+    async def scenario(world, mount, top, b):
+        def cut_off(method, request):
+            if method == "meta.mutate" and request.chained and request.session == 1:
+                world.call_delay = None
+                world.cut.add("a")
+                return 1000
+            return 0
+
+        a, ino = mount.files, (await b.write_file("/lock", b"", sync=True)).ino
+        with running(JOB):
+            fh = await a.open(ino, os.O_RDWR)
+            await a.setlk(ino, 1, 0, 1, meta.LockKind.WRITE, 1, wait=True, flock=True, fh=fh)
+        await take_lock(a, top)
+        state = mount.kill()
+        world.call_delay = cut_off
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(mount.start, state)
+            await b.setlk(ino, 1, 0, 1, meta.LockKind.WRITE, 1, wait=True, flock=True)
+            assert len(await b.list_directory("/top")) == 1
+            world.cut.clear()
+        assert len(await b.list_directory("/top")) == 1
+
+    mounted(scenario)
+
+
 @pytest.mark.parametrize("learns", ["the first daemon", "its successor"])
 @pytest.mark.parametrize("taken", [b"done", b"other"])
 def test_the_lost_rename_of_a_parent_is_reported_after_a_kill(mounted, learns, taken):
