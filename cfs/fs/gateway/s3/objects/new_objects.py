@@ -56,9 +56,8 @@ class NewObject:
             raise canned.not_supported()
         ownership = bucket.settings.ownership
         offered = ownership == PREFERRED and headers.get(canned.HEADER) == canned.FOR_BUCKET_OWNER
-        owner = (
-            bucket.attr if ownership == ENFORCED or offered else request.user or bucket.principal
-        )
+        is_for_owner = ownership == ENFORCED or offered or bucket.delegated
+        owner = bucket.attr if is_for_owner else request.user or bucket.principal
         wanted = canned.from_headers(headers, request.access, owner.uid, bucket.attr.uid)
         check_grants(request, bucket, wanted or ())
         return cls(files, bucket, owner.uid, owner.gid, None if bucket.legacy else wanted)

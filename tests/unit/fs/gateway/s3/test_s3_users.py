@@ -167,7 +167,7 @@ def test_in_a_private_bucket_a_policy_gives_at_most_the_owners_access(sts):
     upload["UploadId"] = sts.eve.create_multipart_upload(**upload)["UploadId"]
     part = {"ETag": sts.eve.upload_part(**upload, PartNumber=1, Body=b"x")["ETag"], "PartNumber": 1}
     sts.eve.complete_multipart_upload(**upload, MultipartUpload={"Parts": [part]})
-    assert all(may(sts.ann.get_object, bucket, key) for key in ("dir/new", "parts"))
+    assert {sts.stat(f"/{bucket}/{name}").uid for name in ("dir", "dir/new", "parts")} == {ANN.uid}
     give(sts)
     assert not may(sts.eve.get_object, bucket, "dir/new")
 
