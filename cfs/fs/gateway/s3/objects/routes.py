@@ -199,9 +199,7 @@ class Routes:
             if attr is None and make and keys.is_part(name):
                 await self._will_add(bucket, route)
                 model = route.guard if _is_for_owner(bucket, route) else None
-                attr = await self.enter(parent, name, principal, model=model)
-                if trail is not None and not attr.size:
-                    trail.made.add(attr.ino)
+                attr = await self.enter(parent, name, principal, model=model, trail=trail)
             if attr is None or not stat.S_ISDIR(attr.mode):
                 break
             if trail is not None:
@@ -271,10 +269,11 @@ class Routes:
         mode: int = 0o777,
         marked: bool = True,
         model: Attr | None = None,
+        trail: Trail | None = None,
     ) -> Attr:
         """Look up a directory entry, creating a directory if it is missing. Raises ENOENT.
 
-        A new directory is given to the owner of `model`.
+        A new directory is given to the owner of `model`, and noted in `trail`.
         """
         if (attr := await self.child(parent, name, principal)) is not None:
             return attr
@@ -284,8 +283,12 @@ class Routes:
                     return attr
                 with suppress_errno(errno.EEXIST):
                     if marked:
-                        return await self._make_marked(parent, name, principal, mode, model)
-                    return await self._make(parent, name, principal, mode)
+                        attr = await self._make_marked(parent, name, principal, mode, model)
+                    else:
+                        attr = await self._make(parent, name, principal, mode)
+                    if trail is not None:
+                        trail.made.add(attr.ino)
+                    return attr
         raise S3Error(
             "ServiceUnavailable", f"directory {name!r} keeps being created and removed; try again"
         )

@@ -21,6 +21,7 @@ from tests.unit.fs.gateway.s3.mounted import Mount
 from tests.unit.fs.gateway.s3.served import ANN, BOB, NUMBERS
 from tests.unit.fs.gateway.s3.test_settings import next_millisecond, sweep
 from tests.unit.fs.gateway.s3.test_versions import set_versioning
+from tests.unit.fs.gateway.s3.users import may
 from tests.unit.seeds import rare
 
 STEPS_MAX = 100
@@ -187,6 +188,19 @@ def test_a_guest_finishes_an_upload_in_a_closed_directory_that_it_has_created(us
         users.anonymous.put_object(Bucket=bucket, Key="new/folder/k", Body=b"dropped")
     assert not users.stat(f"/{bucket}/new").mode & 0o077
     assert users.ann.head_object(Bucket=bucket, Key="new/folder/k")["ObjectLockMode"]
+
+
+def test_a_guest_does_not_take_a_closed_directory_that_appears_for_its_own(users):
+    bucket, tree = users.bucket(), users.served.gateway.objects.tree
+    users.allow(bucket, "*", "s3:PutObject")
+    enter = tree.enter
+
+    async def enter_late(parent, name, *arguments, **more):
+        await users.served.files.mkdir(parent, name, 0o700, uid=ANN.uid)
+        return await enter(parent, name, *arguments, **more)
+
+    with mock.patch.object(tree, "enter", enter_late):
+        assert not may(users.anonymous.put_object, bucket, "new/k")
 
 
 def test_a_restored_version_of_a_closed_folder_is_private_in_an_open_one(users):
