@@ -167,7 +167,7 @@ STATES = (
     State(
         "API tokens, gateways and provisioners",
         "kkk kkk k kk",
-        secrets=("api-tokens", "gateways", "provisioners"),
+        secrets=("api-tokens", "sign-outs", "gateways", "provisioners"),
         grants_access=True,
     ),
     State(

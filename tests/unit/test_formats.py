@@ -45,6 +45,7 @@ from cfs.fs.root.access.nfs import EXPORTS
 from cfs.fs.root.access.oidc import OIDC
 from cfs.fs.root.access.origins import ORIGINS
 from cfs.fs.root.access.seals import SEAL
+from cfs.fs.root.access.sign_outs import SIGN_OUTS
 from cfs.fs.root.backups.catalog import CATALOG
 from cfs.fs.root.backups.checks import CHECKS
 from cfs.fs.root.backups.restores import ATTEMPT
@@ -298,6 +299,7 @@ SPECIMENS = {
     "cfs.fs.root.notifications.targets": secret_table(TARGETS),
     "cfs.fs.root.access.s3": secret_table(s3_commands.ACCESS),
     "cfs.fs.root.access.seals": secret_table(SEAL),
+    "cfs.fs.root.access.sign_outs": secret_table(SIGN_OUTS),
     "cfs.fs.root.access.smb": secret_table(smb_commands.SMB),
     "cfs.fs.store.identity": (
         disk_identity,

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
-from cfs.core.api.admin.request import ApiRole, Request, Rules
+from cfs.core.api.admin.request import ApiRole, Done, Request, Rules
+
+SIGN_OUTS_LEVEL = 13
+"""From this level, the root group records the sign-outs from the file browser."""
 
 
 class ApiToken(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,3 +75,37 @@ class SignIn(Request[ApiSecret], frozen=True, kw_only=True):
     RULES = Rules("sign_in", role="viewer")
 
     secret: str
+
+
+class FileSession(msgspec.Struct, frozen=True, kw_only=True):
+    """A session of the console's file browser, which a console has verified."""
+
+    user: str
+    session_id: bytes
+    began_ms: int
+    expires_ms: int
+
+
+class FileSessionState(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether a session of the file browser was signed out."""
+
+    ended: bool
+
+
+class FileSessionCheck(Request[FileSessionState], frozen=True, kw_only=True):
+    """Ask whether a session of the file browser was signed out."""
+
+    RULES = Rules("file_session_check", audited=False, level=SIGN_OUTS_LEVEL)
+
+    session: FileSession
+
+
+class FileSessionEnd(Request[Done], frozen=True, kw_only=True):
+    """End a session of the file browser at all consoles of this site.
+
+    Any user can repeat this, so the console audits it, within its limits.
+    """
+
+    RULES = Rules("file_session_end", audited=False, level=SIGN_OUTS_LEVEL)
+
+    session: FileSession

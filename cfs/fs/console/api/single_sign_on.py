@@ -7,17 +7,16 @@ with which it returns. A rule with a role yields an API token, and one with a us
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from typing import Annotated
 
 import msgspec
 
 from cfs.core.api import admin, audit
 from cfs.core.errors import NotFound, Refused
-from cfs.fs.console import tickets
 from cfs.fs.console.api.access import Session
-from cfs.fs.console.api.key_sessions import KeySession, user_of
+from cfs.fs.console.api.key_sessions import KeySession, begin_session
 from cfs.fs.console.routing import Input, Routes, Visit, shell
-from cfs.fs.gateway.s3.auth.sessions import secret_of
 from cfs.fs.gateway.s3.auth.web_identity import admit
 from cfs.fs.oidc import code_flow
 from cfs.net.http.message import BadRequest
@@ -57,7 +56,7 @@ class FlowEnd(_Flow, frozen=True, kw_only=True):
 
 
 class SignedIn(msgspec.Struct, frozen=True, kw_only=True):
-    """A session with a role, or else one that reaches only a user's files.
+    """A session with a role, one for a user's files, or both. An administrator gets only the first.
 
     A visit to `sign_out_url`, if there is one, ends the browser's session at the provider.
     """
@@ -108,7 +107,11 @@ async def finish_single_sign_on(visit: Visit, request: FlowEnd) -> SignedIn:
     new = await cluster.command(command, actor)
     secret = visit.tokens.wrap(new.secret)
     session = Session(token=new.token, secret=secret, from_link=True)
-    return SignedIn(with_role=session, sign_out_url=person.sign_out_url)
+    own_files = None
+    if new.token.role != "administrator":
+        with suppress(Refused):  # no rule makes the person a user
+            own_files = await _with_files(visit, actor, request.provider, person)
+    return SignedIn(with_role=session, with_files=own_files, sign_out_url=person.sign_out_url)
 
 
 async def _with_files(
@@ -125,6 +128,4 @@ async def _with_files(
     cluster.audit.report_limited(
         audit.Action(name=SIGN_IN, outcome=audit.OK, actor=actor, arguments=arguments)
     )
-    ticket = tickets.Ticket(holder=key.token, expires_ms=key.session.expires_ms)
-    secret = tickets.seal(tickets.SESSION, ticket, secret_of(key))
-    return KeySession(user=await user_of(cluster, key), secret=visit.tokens.wrap(secret))
+    return await begin_session(visit, key)

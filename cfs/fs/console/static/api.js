@@ -10,9 +10,13 @@ export const session = {
   },
 };
 
-/** A session has a `token`, or else the `user` of an S3 key. An administrator is a user too. */
+/**
+ * A session has a `token`, or else the `user` of an S3 key. An administrator is a user too. A lower
+ * role from single sign-on can come with a second session, `files`, as that person's user.
+ */
 export function may(role) {
   if (session.current?.user) return role === "user";
+  if (role === "user" && session.current?.files) return true;
   const needed = role === "user" ? "administrator" : role;
   return ROLES.indexOf(session.current?.token.role) >= ROLES.indexOf(needed);
 }
@@ -26,7 +30,9 @@ function encode(text) {
   return [...String(text)].map(one).join("");
 }
 
-async function send(path, options, secret = session.current?.secret) {
+const secretFor = (path) => ((path.startsWith("/objects") && session.current?.files) || session.current)?.secret;
+
+async function send(path, options, secret = secretFor(path)) {
   let response;
   try {
     const headers = { authorization: `Bearer ${encode(secret)}` };
@@ -56,7 +62,7 @@ export const put = (path, parameters, file, { signal, onprogress } = {}) =>
     const request = new XMLHttpRequest();
     const abort = () => request.abort();
     request.open("PUT", `api/v1${path}?${query(parameters)}`);
-    request.setRequestHeader("authorization", `Bearer ${encode(session.current?.secret)}`);
+    request.setRequestHeader("authorization", `Bearer ${encode(secretFor(path))}`);
     request.responseType = "json";
     request.upload.onprogress = ({ loaded }) => onprogress?.(loaded);
     request.onloadend = () => {

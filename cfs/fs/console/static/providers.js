@@ -29,7 +29,8 @@ export async function finish() {
   if (!answer.code) throw new Error(`${flow.provider} refused the sign-in (${answer.error})`);
   const reply = await post("/session/provider", { ...flow, code: answer.code, iss: answer.iss });
   localStorage.removeItem(signedOut(flow.provider));
-  return { ...(reply.with_role ?? reply.with_files), provider: flow.provider, signOutUrl: reply.sign_out_url };
+  const files = reply.with_role && reply.with_files;
+  return { ...(reply.with_role ?? reply.with_files), files, provider: flow.provider, signOutUrl: reply.sign_out_url };
 }
 
 /** Ends the provider's session behind a console session, once the latter is revoked. */

@@ -2,6 +2,7 @@
 
 features    declares this package to the runtime
 api_tokens  the tokens of the admin API and the console
+sign_outs   the ended sessions of the console's file browser
 s3          access keys and bucket settings
 s3_entries  the limits and the names of the entries in that table
 s3_users    users, groups and named policies, which are in the same table

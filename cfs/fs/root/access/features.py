@@ -18,6 +18,7 @@ from cfs.fs.root.access.review import Reviews
 from cfs.fs.root.access.s3 import ACCESS, S3Commands
 from cfs.fs.root.access.s3_users import S3UserCommands
 from cfs.fs.root.access.seals import SEAL
+from cfs.fs.root.access.sign_outs import SIGN_OUTS, SignOutCommands
 from cfs.fs.root.access.smb import SERVER, SMB, SmbCommands
 from cfs.fs.root.runtime.feature import Feature
 from cfs.fs.root.runtime.runtime import Runtime
@@ -46,6 +47,7 @@ class Access:
             AccessCopies(runtime).feature,
             self.reviews.feature,
             Feature(tables=[TOKENS], commands=tokens.table, notes=tokens.problems),
+            Feature(tables=[SIGN_OUTS], commands=SignOutCommands(replica, vault).table),
             Feature(tables=[ACCESS, ORIGINS, SEAL], commands=s3.table),
             Feature(commands=users.table),
             Feature(tables=[OIDC], commands=OidcCommands(replica, vault, entropy).table),

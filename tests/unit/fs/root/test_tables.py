@@ -24,7 +24,7 @@ from cfs.core.errors import Refused
 from cfs.core.kv import MemoryStore
 from cfs.core.root import records
 from cfs.fs.bucket.port import Account
-from cfs.fs.root.access import api_tokens, gateways, nfs, oidc, origins, s3, seals, smb
+from cfs.fs.root.access import api_tokens, gateways, nfs, oidc, origins, s3, seals, sign_outs, smb
 from cfs.fs.root.backups import catalog, checks, restores
 from cfs.fs.root.cluster.maintenance import windows
 from cfs.fs.root.notifications import subscriptions, targets
@@ -61,6 +61,10 @@ VALUES = {
     "oidc": Oidc(
         providers=(Provider(name="p", issuer="i", client_id="c", client_secret="s", nonce=b"n"),),
         rules=(OidcRule(name="r", provider="p", claims=(("sub", "*"),), uid=5, secret=b"s"),),
+    ),
+    "sign-outs": sign_outs.SignOuts(
+        entries=(sign_outs.SignOut(user="u", session_id=b"s", began_ms=1, expires_ms=2),),
+        began_ms=3,
     ),
     "seal": Seal(key=b"k", term=2),
     "targets": [targets.Target(name="t", url="u", secret="s", volumes={"v": 1}, token="b", ca="c")],
@@ -129,6 +133,7 @@ TABLES = {
         s3.ACCESS,
         origins.ORIGINS,
         seals.SEAL,
+        sign_outs.SIGN_OUTS,
         targets.TARGETS,
         subscriptions.SUBSCRIPTIONS,
         oidc.OIDC,
@@ -207,6 +212,7 @@ def test_a_change_starts_from_a_cancelled_one_that_is_still_in_the_log(name):
     ("case", "level"),
     [
         ("attachments", 8),
+        ("sign-outs", 13),
         *((case, 10) for case in ("seal", "oidc", "api-tokens/oidc")),
         ("s3/users", 13),
         ("gateways", 4),
