@@ -62,7 +62,8 @@ LEAST_ROLE = {
         "gateways/forget snapshots snapshots/restore trash/restore",
     },
     "administrator": {
-        "GET": "tokens audit audit.csv audit/verification buckets buckets/settings keys users",
+        "GET": "tokens audit audit.csv audit/verification buckets buckets/settings keys users "
+        "targets",
         "POST": "nodes/remove site/failover settings snapshots/delete trash/retention tokens "
         "tokens/revoke upgrade/abort classes/assign volumes volumes/limits buckets "
         "buckets/settings buckets/public buckets/delete buckets/remove keys keys/remove "
@@ -71,7 +72,7 @@ LEAST_ROLE = {
     },
     "user": {
         "GET": "objects objects/buckets objects/versions objects/snapshots objects/trash "
-        "objects/content session/key",
+        "objects/content objects/usage objects/link session/key",
         "POST": "objects/delete objects/restore objects/link session/key/revoke",
         "PUT": "objects/content",
     },
@@ -82,7 +83,7 @@ LEAST_ROLE = {
 }
 OPEN_VIEWS = ("overview", "nodes", "jobs", "sites", "gateways", "reduction", "classes", "volumes")
 VIEWS = (*OPEN_VIEWS, "usage", "contention", "snapshots", "trash", "audit", "tokens")
-VIEWS += ("files", "buckets", "keys")
+VIEWS += ("files", "buckets", "users", "keys")
 
 
 @pytest.fixture(scope="module")

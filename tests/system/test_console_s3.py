@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import pwd
 import random
 import shlex
 import stat
@@ -504,8 +505,135 @@ def test_chromium_serves_an_administrator_and_two_users(cluster, api, folder):
         root.get_by_role("link", name="Next page").click()
         root.get_by_text("z100").wait_for()
         show(root, "keys")
-        confirm(root, root.locator("tr", has_text="41011").get_by_role("button"))
+        confirm(root, root.locator("tr", has_text="41011").get_by_role("button", name="Remove"))
         owner.get_by_text("was removed").wait_for()
+
+
+@pytest.mark.acceptance
+def test_chromium_manages_users_and_shows_sizes_rules_and_selections(cluster, api):
+    def button(place, name):
+        return place.get_by_role("button", name=name, exact=True)
+
+    def submit(page):
+        page.locator("dialog footer button").last.click()
+        page.locator("dialog form").wait_for(state="detached")
+
+    def row(page, text):
+        return page.locator("tr", has=page.get_by_text(text, exact=True))
+
+    def cell(page, text, column):
+        return row(page, text).locator(f"td[data-label='{column}']")
+
+    def tab(page, name):
+        page.locator(".tabs").get_by_text(name).click()
+        page.locator(".tabs [aria-current]", has_text=name).wait_for()
+
+    api.post("/buckets", name="team", user="root")
+    admin(cluster, "s3", "target", "add", "hook", f"{api.url}/no-such-route")
+    rule = {"Effect": "Allow", "Action": "s3:*", "Resource": "arn:aws:s3:::team*"}
+    with (
+        chromium() as browser,
+        visit(
+            browser, sign_in_link(cluster, "cat", "administrator")["link"], refusals=True
+        ) as root,
+        visit(browser, api.url, refusals=True) as dora,
+    ):
+        show(root, "users")
+        tab(root, "Policies")
+        button(root, "Create policy").click()
+        root.locator("dialog [name=name]").fill("teams")
+        root.locator("dialog textarea").fill('{"Statement": [\n{},\n]}')
+        button(root, "Save").click()
+        root.locator("dialog .error", has_text="ine").wait_for()
+        root.locator("dialog textarea").fill(json.dumps({"Statement": [rule]}))
+        submit(root)
+        tab(root, "Groups")
+        button(root, "Create group").click()
+        root.locator("dialog [name=name]").fill("staff")
+        submit(root)
+        button(root, "Attach a policy").click()
+        root.locator("dialog select").select_option("teams")
+        submit(root)
+        tab(root, "Users")
+        button(root, "Create user").click()
+        root.locator("dialog [name=name]").fill("dora")
+        root.get_by_label("staff", exact=True).check()
+        root.get_by_label("readonly").check()
+        submit(root)
+        button(row(root, "dora"), "Create key").click()
+        root.locator("dialog [name=days]").fill("1")
+        submit(root)
+        key = dict(
+            zip(("access", "secret"), root.locator("dialog code").all_inner_texts(), strict=True)
+        )
+        button(root, "Close").click()
+
+        for name in ("a", "b", "c", "folder/d"):
+            Bucket(sign_in_with_key(api, key), "team").put(name, bytes(256))
+        dora.get_by_label("Access key").fill(key["access"])
+        dora.get_by_label("Secret key").fill(key["secret"])
+        button(dora, "Sign in with the key").click()
+        cell(dora, "team", "Size").get_by_text("1 KiB").wait_for()
+        assert cell(dora, "team", "Objects").inner_text() == "4"
+        dora.get_by_role("link", name="team").click()
+        button(row(dora, "a"), "Share").click()
+        offered = dora.locator("dialog option").all_inner_texts()
+        assert offered == ["10 minutes", "1 hour", "8 hours", "As long as possible (24 h)"]
+        dora.locator("dialog select").select_option(label=offered[-1])
+        submit(dora)
+        shared = dora.locator("dialog code").inner_text().removeprefix(api.url)
+        assert Api(api.url).send("GET", shared)[0] == 200
+        button(dora, "Close").click()
+        saved = []
+        dora.on("download", lambda download: saved.append(download.suggested_filename))
+        for name in "ab":
+            dora.get_by_label(f"Select {name}", exact=True).check()
+        with dora.expect_download(lambda download: download.suggested_filename == "b"):
+            button(dora, "Download selected").click()
+        assert saved == ["a", "b"]
+        dora.get_by_label("Select folder/").check()
+        button(dora, "Delete selected").click()
+        submit(dora)
+        dora.get_by_text("Done · 3 files").wait_for()
+        assert Bucket(api, "team").paths() == ["c"]
+
+        root.goto(f"{api.url}/#/files?bucket=team&show=trash")
+        root.get_by_label("Select all").check()
+        button(root, "Restore selected").click()
+        submit(root)
+        root.get_by_text("Done · 3 files").wait_for()
+        assert Bucket(api, "team").paths() == ["a", "b", "c", "folder/"]
+        show(root, "buckets")
+        cell(root, "team", "Size").get_by_text("1 KiB").wait_for()
+        root.get_by_role("link", name="team").click()
+        rules = root.locator(".card", has_text="Notification rules")
+        button(rules, "Add rule").click()
+        root.locator("dialog [name=suffix]").fill(".csv")
+        submit(root)
+        assert cell(root, "hook", "Applies to").inner_text() == "Suffix .csv"
+        confirm(root, button(rules, "Remove"))
+        assert api.get("/buckets/settings", name="team")["notifications"] == ""
+
+        show(root, "keys")
+        show(root, "users")
+        assert "policy detach" in confirm(root, button(root, "Detach readonly"))
+        confirm(root, button(root, "Leave staff"))
+        assert Api(api.url).send("GET", shared)[0] == 403
+        confirm(root, button(row(root, "dora"), "Disable"))
+        dora.get_by_text("was removed or has ended").wait_for()
+
+
+def test_owners_have_the_names_of_their_s3_users(cluster, api):
+    api.post("/users", name="erin")
+    (uid,) = (user["uid"] for user in api.get("/users")["users"] if user["name"] == "erin")
+    api.post("/buckets", name="named", user=str(uid))
+    for name, owner in (("a", uid), ("b", 1), ("c", 41099)):
+        (cluster.mount / "named" / name).touch()
+        os.chown(cluster.mount / "named" / name, owner, owner)
+    names = {str(uid): "erin", "1": pwd.getpwuid(1).pw_name}
+    owners = [entry["owner"] for entry in Bucket(api, "named").get()["entries"]]
+    assert owners == [*names.values(), "41099"]
+    assert api.get("/files", path="/named")["user_names"] == names
 
 
 @pytest.mark.acceptance

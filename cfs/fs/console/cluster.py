@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from itertools import chain
 from pathlib import Path
@@ -15,9 +15,12 @@ from cfs.core.api import admin, root
 from cfs.core.api.audit import Actor
 from cfs.core.api.meta import Recall, RecallReply
 from cfs.core.api.methods import CLIENT_RECALL, ROOT_ADMIN, ROOT_STATUS
+from cfs.core.ids import DEFAULT_VOLUME
 from cfs.fs.client.files import Files
 from cfs.fs.console.performance import Sampler
 from cfs.fs.console.shared_gateway import SharedGateway
+from cfs.fs.display import accounts
+from cfs.fs.gateway.s3.auth.namespace import NOWHERE
 from cfs.fs.membership.audit import AuditReporter
 from cfs.fs.node.client_node import connect
 from cfs.fs.node.process import Process
@@ -66,6 +69,19 @@ class Cluster:
     def now_ms(self) -> int:
         """Return the cluster's time."""
         return self.process.time.time_ns() // 1_000_000
+
+    async def user_names(self, uids: Iterable[int], volume: int) -> dict[str, str]:
+        """Return the known names of a volume's users, by decimal uid.
+
+        S3 names count first. The users of this machine are those of the default volume.
+        """
+        wanted = set(uids)
+        local = wanted if volume == DEFAULT_VOLUME else wanted & {0}
+        names = await trio.to_thread.run_sync(accounts.user_names, local) if local else {}
+        table = (await self.s3.access()).namespaces.get(volume, NOWHERE)
+        known = [(key.uid, key.user) for key in table.keys if not key.user.isdecimal()]
+        known += [(user.uid, user.name) for user in table.users]
+        return names | {str(uid): name for uid, name in known if uid and uid in wanted}
 
     async def status(self) -> root.Status:
         """Return the cluster status."""

@@ -5,7 +5,7 @@ A *path* is an object's key as text. A *folder* is a path that ends with a slash
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from datetime import datetime
 from typing import Literal
 from urllib.parse import unquote
@@ -13,6 +13,8 @@ from urllib.parse import unquote
 import msgspec
 
 from cfs.core.errors import CfsError, Refused
+from cfs.fs.gateway.s3.objects.listing import KEYS_MAX, ListQuery, Page
+from cfs.fs.gateway.s3.objects.tree import Bucket
 from cfs.fs.gateway.s3.protocol.documents import Tree, parse
 from cfs.fs.gateway.s3.protocol.errors import S3Error, translated
 from cfs.fs.local_s3.gateway import LocalGateway, Requester, request_for
@@ -66,6 +68,18 @@ class Objects:
             query["continuation-token"] = after
         result = await self._list(query, "ListBucketResult")
         return ObjectPage(entries=_entries(result), next=result.get("NextContinuationToken", ""))
+
+    async def pages(self) -> AsyncGenerator[tuple[Bucket, Page], None]:
+        """Yield the bucket with each page of all its objects, without encoding them."""
+        request = request_for(
+            self.requester, "GET", self.bucket, query=listing("", KEYS_MAX, flat=True)
+        )
+        query = ListQuery(limit=KEYS_MAX)
+        while query.after or not query.continued:
+            _, bucket = await self.local.admit(self.requester, request)
+            page = await self.local.gateway.lister.page(bucket, query)
+            yield bucket, page
+            query = query._replace(after=page.last, continued=True)
 
     async def versions(self, prefix: str, after: str, limit: int) -> ObjectPage:
         """List like `page`, with every version and delete marker, newest first."""

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import msgspec
-import trio
 
 from cfs.core.api import admin, reports
 from cfs.core.errors import NotFound, Refused
+from cfs.core.ids import DEFAULT_VOLUME
 from cfs.fs.console.routing import Call, FilePath, Input, Routes
-from cfs.fs.display.accounts import user_names
 
 routes = Routes()
 ROWS_MAX = 40
@@ -32,7 +31,7 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True):
     directories: reports.Consumers | None
     users: reports.Consumers | None
     user_names: dict[str, str] = {}
-    """The names that the console's machine knows, by uid."""
+    """The names of the default volume's users that S3 or the console's machine knows, by uid."""
 
 
 class Cost(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,7 +58,7 @@ async def get_usage(call: Call, request: Directory) -> Usage:
         if not str(error).startswith(reports.BUILDING):
             raise
         return Usage(directories=None, users=None)
-    names = await trio.to_thread.run_sync(user_names, [row.name for row in users.rows])
+    names = await call.cluster.user_names((int(row.name) for row in users.rows), DEFAULT_VOLUME)
     return Usage(directories=directories, users=users, user_names=names)
 
 

@@ -37,7 +37,6 @@ from cfs.fs.console.routing import (
     shell,
 )
 from cfs.fs.console.trash_reader import ENTRIES_MAX, read_latest
-from cfs.fs.display.accounts import user_names
 from cfs.fs.display.escaping import stored_path
 from cfs.fs.trash.calls import Place
 from cfs.fs.trash.client_calls import ClientCalls
@@ -149,7 +148,7 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True):
     entries: list[File]
     truncated: bool
     user_names: dict[str, str]
-    """The names that the console's machine knows, by uid."""
+    """The names that S3 or the console's machine knows, by uid."""
 
 
 class Deleted(msgspec.Struct, frozen=True, kw_only=True):
@@ -232,18 +231,19 @@ async def browse(call: Call, request: LiveDirectory) -> Listing:
         directory = await _walk(files, _components(request.path))
         if directory is None:
             raise NotFound(f"{request.path} does not exist; list its parent")
-        return await _listing(files, directory, request)
+        return await _listing(call, files, directory, request)
 
 
 @routes.query("/snapshots/files", "operator")
 async def browse_snapshot(call: Call, request: SnapshotDirectory) -> Listing:
     """List up to 500 entries of a directory in a snapshot."""
     async with call.cluster.files() as files:
-        return await _listing(files, await _in_snapshot(files, request.name, request.path), request)
+        directory = await _in_snapshot(files, request.name, request.path)
+        return await _listing(call, files, directory, request)
 
 
 async def _listing(
-    files: Files, directory: Attr, request: LiveDirectory | SnapshotDirectory
+    call: Call, files: Files, directory: Attr, request: LiveDirectory | SnapshotDirectory
 ) -> Listing:
     if not stat.S_ISDIR(directory.mode):
         raise Refused(f"{request.path} is not a directory; list its parent")
@@ -261,7 +261,7 @@ async def _listing(
                 break
     entries.sort(key=lambda entry: (entry.type != "directory", entry.name))
     truncated = len(entries) > ROWS_MAX or scanned > SCAN_MAX
-    names = await trio.to_thread.run_sync(user_names, [e.uid for e in entries[:ROWS_MAX]])
+    names = await call.cluster.user_names((e.uid for e in entries[:ROWS_MAX]), directory.volume)
     return Listing(entries=entries[:ROWS_MAX], truncated=truncated, user_names=names)
 
 

@@ -5,24 +5,26 @@ What an administrator reads or changes here is audited, and what a user does is 
 
 from __future__ import annotations
 
+import os
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, nullcontext
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Literal
 from urllib.parse import quote
 
 import msgspec
+from msgspec.structs import replace
 
 from cfs.core.api import admin, audit
 from cfs.core.api.methods import ROOT_KEYS, ROOT_SNAPSHOTS
 from cfs.core.api.root import GetVolumeKeys
 from cfs.core.api.s3 import Key
 from cfs.core.api.snapshots import GetSnapshots
-from cfs.core.errors import FsError, Malformed, NotFound, Refused
+from cfs.core.errors import CfsError, FsError, Malformed, NotFound, Refused
 from cfs.core.ids import volume_of_key
 from cfs.fs.console import tickets
 from cfs.fs.console.api.files import require_primary
-from cfs.fs.console.api.key_sessions import key_of_holder
+from cfs.fs.console.api.key_sessions import is_signed_out, key_of_holder
 from cfs.fs.console.cluster import Cluster
 from cfs.fs.console.routing import (
     PREFIX,
@@ -36,7 +38,7 @@ from cfs.fs.console.routing import (
     options,
     shell,
 )
-from cfs.fs.display.escaping import quoted
+from cfs.fs.display.escaping import quoted, stored_path
 from cfs.fs.gateway.s3.auth.sessions import TemporaryKey, secret_of
 from cfs.fs.gateway.s3.auth.signature import EXPIRES_S_MAX
 from cfs.fs.gateway.s3.objects.keys import KEY_BYTES_MAX
@@ -52,6 +54,10 @@ from cfs.net.http.message import BadRequest, Response
 routes = Routes()
 CHANGES_MAX = 200
 """The files of a folder that one request deletes or restores."""
+COUNTED_MAX = 10_000
+"""The objects after which a request stops counting a bucket by its listing."""
+INDEX_S = 15.0
+"""How long a request waits for the file index, which may be catching up."""
 _DESCRIBE_CLIENT = ("user-agent", "referer")
 _SELECT_BYTES = ("range", "if-range")
 _DESCRIBE_BYTES = ("accept-ranges", "content-range", "etag", "last-modified")
@@ -166,6 +172,30 @@ class Link(msgspec.Struct, frozen=True, kw_only=True):
     expires_ms: int
 
 
+class LinkLimit(msgspec.Struct, frozen=True, kw_only=True):
+    """The longest time for which a link that is made now can work."""
+
+    valid_s_max: int
+
+
+class OneBucket(UserVolume, frozen=True, kw_only=True):
+    """A bucket."""
+
+    bucket: BucketName
+
+
+class BucketUsage(msgspec.Struct, frozen=True, kw_only=True):
+    """The number and the size of a bucket's current objects.
+
+    `listing` is exact. `index` counts the files in the file index, which omits the keys that are no
+    paths. `part` counts only the first objects.
+    """
+
+    objects: int
+    bytes: int
+    source: Literal["listing", "index", "part"]
+
+
 def _url(request: OneObject) -> str:
     return quoted(f"s3://{request.bucket}/{request.path}")
 
@@ -197,12 +227,41 @@ async def list_own_buckets(call: UserCall, request: Paging) -> ObjectPage:
         return await bucket_page(objects.local, objects.requester, *_page(request))
 
 
+@routes.query("/objects/usage", "user")
+async def get_bucket_usage(call: UserCall, request: OneBucket) -> BucketUsage:
+    """Count the objects that the user may list in a bucket, up to 10,000.
+
+    An administrator gets the figures of the file index for a bucket with over 1,000.
+    """
+    count = size = 0
+    async with _bucket(call, request) as objects, aclosing(objects.pages()) as pages:
+        async for bucket, page in pages:
+            is_large = page.last and not count and isinstance(call.holder, admin.ApiToken)
+            if is_large and (usage := await _indexed(call, objects, bucket.ino)):
+                return usage
+            count += len(page.entries)
+            size += sum(entry.size for entry in page.entries)
+            if page.last and count >= COUNTED_MAX:
+                return BucketUsage(objects=count, bytes=size, source="part")
+    return BucketUsage(objects=count, bytes=size, source="listing")
+
+
+async def _indexed(call: UserCall, objects: Objects, directory: int) -> BucketUsage | None:
+    """Return a directory's usage in the file index; None while that is off or being built."""
+    try:
+        path = stored_path(os.fsdecode(await objects.local.files.path_of(directory)))
+        reply = await call.cluster.command(admin.TopDirs(path=path, limit=1), call.actor, INDEX_S)
+    except CfsError:
+        return None
+    return BucketUsage(objects=reply.total.files, bytes=reply.total.size, source="index")
+
+
 @routes.query("/objects", "user")
 async def list_objects(call: UserCall, request: SnapshotPaging) -> ObjectPage:
     """List one page of a folder, by name."""
     async with _bucket(call, request) as objects:
         if request.snapshot is None:
-            return await objects.page(*_page(request))
+            return await _with_names(call, objects, await objects.page(*_page(request)))
         return await _history(call, objects).snapshot_page(request.snapshot, *_page(request))
 
 
@@ -210,7 +269,7 @@ async def list_objects(call: UserCall, request: SnapshotPaging) -> ObjectPage:
 async def list_versions(call: UserCall, request: BucketPaging) -> ObjectPage:
     """List one page of a folder's versions and delete markers."""
     async with _bucket(call, request) as objects:
-        return await objects.versions(*_page(request))
+        return await _with_names(call, objects, await objects.versions(*_page(request)))
 
 
 @routes.query("/objects/snapshots", "user")
@@ -292,6 +351,13 @@ async def restore_objects(call: UserCall, request: Restoration) -> Progress:
         return Progress(done=1)
 
 
+@routes.query("/objects/link", "user")
+async def get_link_limit(call: UserCall, _request: Input) -> LinkLimit:
+    """Get the longest `valid_s` of a new link, which cannot outlast a token or an expiring key."""
+    left_ms = _ends_ms(call.holder) - call.cluster.now_ms()
+    return LinkLimit(valid_s_max=max(0, min(EXPIRES_S_MAX, left_ms // 1000)))
+
+
 @routes.action(
     "/objects/link", "user", lambda r: f"aws s3 presign {_url(r)} --expires-in {r.valid_s}"
 )
@@ -301,10 +367,11 @@ async def create_link(call: UserCall, request: NewLink) -> Link:
     It has the access that the user has when it is opened, and ends with the key or the token.
     """
     holder, expires_ms = call.holder, call.cluster.now_ms() + request.valid_s * 1000
-    if isinstance(holder, admin.ApiToken) and expires_ms > holder.expires_ms:
-        raise Refused("a link ends with your token; choose a shorter time, or use an S3 key")
-    if isinstance(holder, TemporaryKey) and expires_ms > holder.session.expires_ms:
-        raise Refused("a link ends with your session; choose a shorter time, or use an S3 key")
+    if expires_ms > _ends_ms(holder):
+        raise Refused(
+            "a link ends with your token, session or key; choose a shorter time, or use an S3 key "
+            "that lasts longer"
+        )
     async with _audited(call, "file_link", request), _bucket(call, request) as objects:
         await objects.read(request.path, request.version, {}, "HEAD")
     key, is_key = objects.requester.key, isinstance(holder, Key)
@@ -339,6 +406,20 @@ async def follow_link(visit: Visit, request: SharedFile) -> Response:
         return await _send_file(visit, objects, path, ticket.version)
 
 
+def _ends_ms(holder: Key | admin.ApiToken) -> int:
+    """Return the time at which a holder's links stop working."""
+    ends_ms = holder.expires_ms or 1 << 62
+    return min(ends_ms, holder.session.expires_ms) if isinstance(holder, TemporaryKey) else ends_ms
+
+
+async def _with_names(call: UserCall, objects: Objects, page: ObjectPage) -> ObjectPage:
+    """Name the owners that S3 knows only by uid."""
+    uids = {int(entry.owner) for entry in page.entries if entry.owner.isdecimal()}
+    names = await call.cluster.user_names(uids, objects.requester.key.volume)
+    named = [replace(entry, owner=names.get(entry.owner, entry.owner)) for entry in page.entries]
+    return replace(page, entries=named)
+
+
 def _name_in_ticket(holder: Key | admin.ApiToken) -> str:
     if isinstance(holder, TemporaryKey):
         return holder.token
@@ -350,7 +431,10 @@ async def _key_of_link(visit: Visit, presented: tickets.Presented) -> Key | None
     access = await cluster.s3.access()
     if ticket.volume is None:
         key = await key_of_holder(cluster, ticket.holder)
-        return key if key and presented.is_signed_with(secret_of(key)) else None
+        if key is None or not presented.is_signed_with(secret_of(key)):
+            return None
+        has_ended = isinstance(key, TemporaryKey) and await is_signed_out(cluster, key, presented)
+        return None if has_ended else key
     secret = await _volume_secret(cluster, ticket.volume)
     if secret is None or not presented.is_signed_with(secret):
         return None
@@ -391,7 +475,7 @@ async def _key(call: UserCall, request: UserVolume) -> Key:
 
 @asynccontextmanager
 async def _bucket(
-    call: UserCall, request: BucketPaging | Folder | OneObject
+    call: UserCall, request: BucketPaging | Folder | OneBucket | OneObject
 ) -> AsyncIterator[Objects]:
     async with _open(call, await _key(call, request), request.bucket) as objects:
         yield objects

@@ -216,6 +216,12 @@ async def forget_gateway(call: Call, request: Member) -> admin.Done:
     return await call.command(admin.GatewayForget(name=request.name))
 
 
+@routes.query("/targets", "administrator")
+async def list_targets(call: Call, _request: Input) -> admin.Targets:
+    """List the targets of bucket notifications, without their secrets."""
+    return await call.command(admin.TargetList())
+
+
 @routes.query("/settings", "viewer")
 async def get_settings(call: Call, _request: Input) -> admin.Settings:
     """Get the cluster settings."""

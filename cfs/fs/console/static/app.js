@@ -28,11 +28,12 @@ import * as snapshots from "./views/snapshots.js";
 import * as tokens from "./views/tokens.js";
 import * as trash from "./views/trash.js";
 import * as usage from "./views/usage.js";
+import * as users from "./views/users.js";
 import * as volumes from "./views/volumes.js";
 
 const SECTIONS = {
   Cluster: { overview, nodes, jobs, sites, gateways },
-  Storage: { files, buckets, keys },
+  Storage: { files, buckets, users, keys },
   Data: { volumes, usage, contention, reduction, classes, snapshots, trash },
   Access: { audit, tokens },
 };
@@ -66,7 +67,12 @@ async function signIn(request) {
 async function signOut() {
   // A token that was typed in may also be in use elsewhere, so it stays valid.
   const ending = session.current;
-  const revoked = isUser() ? post("/session/key/revoke") : ending.from_link && post("/session/revoke");
+  const ofFiles = ending.user ? ending : ending.files;
+  const hasEnded = (error) => error.status === 401 || Promise.reject(error);
+  const revoked = Promise.all([
+    ofFiles && post("/session/key/revoke", {}, ofFiles.secret).catch(hasEnded),
+    ending.from_link && post("/session/revoke").catch(hasEnded),
+  ]);
   history.replaceState(null, "", "#/"); // the next user must not see the name of this folder
   forgetSession("");
   try {

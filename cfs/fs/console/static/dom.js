@@ -51,6 +51,7 @@ export function update(old, fresh) {
     else old.setAttribute(name, value);
   }
   for (const name of HANDLERS) old[name] = fresh[name];
+  if (old.type === "checkbox") old.checked = fresh.checked;
   const [before, after] = [[...old.childNodes], [...fresh.childNodes]];
   after.forEach((child, at) => (before[at] ? update(before[at], child) : old.append(child)));
   before.slice(after.length).forEach((child) => child.remove());

@@ -26,3 +26,13 @@ export const ago = (ms) => `${duration(Math.max(0, Date.now() - ms) / 1000)} ago
 export const clock = (ms) => new Date(ms).toLocaleTimeString("en-GB");
 export const day = (ms) => new Date(ms).toLocaleDateString("en-GB", { dateStyle: "medium" });
 export const dateTime = (ms) => `${day(ms)}, ${clock(ms)}`;
+
+export const words = (text) => text.split(/[\s,]+/).filter(Boolean);
+
+export function indented(json) {
+  try {
+    return JSON.stringify(JSON.parse(json), null, 2);
+  } catch {
+    return json;
+  }
+}

@@ -1,4 +1,4 @@
-// Long work in the page: uploads, and deleting or restoring a folder. A panel shows its progress
+// Long work in the page: uploads, and deleting or restoring many files. A panel shows its progress
 // in every view. Closing the page ends it, so the browser asks first.
 
 import { button } from "./actions.js";
@@ -78,17 +78,22 @@ export const upload = (place, items, replace = false) =>
     task.question = { text: `${what} already.`, label: "Replace", run: () => upload(place, existing, true) };
   });
 
-/** Repeats a recursive request of the admin API until it has covered its folder. */
-export function forFolder(title, path, body) {
+/** Sends requests to the admin API in turn, and repeats a recursive one until it has covered its folder. */
+export function forAll(title, path, bodies) {
   start(title, async (task, signal) => {
-    let [done, after] = [0, ""];
-    do {
-      const reply = await post(path, { ...body, after });
-      [done, after] = [done + reply.done, reply.next];
-      task.failures.push(...Object.entries(reply.failures).map(([file, error]) => `${file}: ${error}`));
-      task.detail = count(done, "file");
-      progressed();
-    } while (after && !signal.aborted);
+    let done = 0;
+    for (const body of bodies) {
+      const failed = ({ message }) => ({ done: 0, next: "", failures: { [body.path]: message } });
+      let after = "";
+      do {
+        if (signal.aborted) return;
+        const reply = await post(path, { ...body, after }).catch(failed);
+        [done, after] = [done + reply.done, reply.next];
+        task.failures.push(...Object.entries(reply.failures).map(([file, error]) => `${file}: ${error}`));
+        task.detail = count(done, "file");
+        progressed();
+      } while (after);
+    }
   });
 }
 

@@ -1,7 +1,7 @@
 // The parts that views are made of.
 
 import { h } from "./dom.js";
-import { ago, dateTime, percent, sentence, size } from "./format.js";
+import { ago, dateTime, indented, percent, sentence, size } from "./format.js";
 import { link } from "./location.js";
 
 const CIRCLE = "M3 12a9 9 0 1 0 18 0a9 9 0 1 0-18 0";
@@ -23,6 +23,8 @@ const ICONS = {
   files: "M3 6h6l2 2h10v11H3zM3 11h18",
   buckets: "M4 7a8 3 0 1 0 16 0a8 3 0 1 0-16 0M4 7l2 12c2 2.6 10 2.6 12 0l2-12",
   keys: "M11 9a5 5 0 1 0 10 0a5 5 0 1 0-10 0M12.5 12.5L4 21M7 18l2.5 2.5M16.5 8.5v.01",
+  users: "M5 8a4 4 0 1 0 8 0a4 4 0 1 0-8 0M2 20c1-7 13-7 14 0M16 4.5a4 4 0 0 1 0 7M19 15c1.5 1 2.6 2.6 3 5",
+  add: "M12 5v14M5 12h14",
   download: "M12 4v11M8 11l4 4 4-4M5 19h14",
   share: "M10 14l4-4M11 7l1-1a4 4 0 0 1 6 6l-1 1M13 17l-1 1a4 4 0 0 1-6-6l1-1",
   versions: `${CIRCLE}M12 7v5l3 2`,
@@ -70,6 +72,16 @@ export const failure = (error) => banner("warning", "Not available", sentence(er
 
 export const fileName = (type, name, href) =>
   h(href ? "a.file" : "span.file", { href }, icon(type), h("span", name));
+
+export const tags = (texts = []) => h("div.tags", texts.map((text) => h("span.tag", text)));
+
+export const jsonDocument = (text) =>
+  h("div.document", { tabindex: 0 }, indented(text).split("\n").map((line) => h("div", line)));
+
+/** `labels` maps the ids of tabs to their labels. */
+export const tabs = (labels, current, hrefOf, ...controls) =>
+  h("div.tabs", h("div", Object.entries(labels).map(([id, label]) =>
+    h("a", { href: hrefOf(id), "aria-current": id === current && "true" }, label))), controls);
 
 export const facts = (entries) =>
   h("dl", Object.entries(entries).map(([name, value]) => h("div", h("dt", name), h("dd", value))));

@@ -2,21 +2,27 @@
 
 import { action, checkbox, field, select, textArea } from "../actions.js";
 import { get } from "../api.js";
+import { countUsage, objectsOf, sizeOf } from "../bucket_usage.js";
 import { h } from "../dom.js";
-import { count, dateTime, day, number, sentence, size } from "../format.js";
+import { count, dateTime, day, indented, number, sentence, size, words } from "../format.js";
 import { link } from "../location.js";
 import {
-  banner, card, code, empty, facts, figure, fileName, fullness, note, pager, searchBox, table, volumePicker,
+  banner, card, code, empty, facts, figure, fileName, fullness, jsonDocument, note, pager, searchBox, table, tags,
+  volumePicker,
 } from "../widgets.js";
 
 export const title = "Buckets";
 export const role = "administrator";
 const GIB = 2 ** 30;
 const METHODS = ["GET", "HEAD", "PUT", "POST", "DELETE"];
+const EVENTS = { "s3:ObjectCreated:*": "Created", "s3:ObjectRemoved:*": "Deleted", "s3:LifecycleExpiration:*": "Expired" };
 
 export async function load({ volume, name, search, from: after }) {
-  if (name) return get("/buckets/settings", { volume, name });
-  return Object.assign(...(await Promise.all([get("/buckets", { volume, search, after }), get("/volumes")])));
+  const replies = name ? [get("/buckets/settings", { volume, name }), get("/targets")]
+    : [get("/buckets", { volume, search, after }), get("/volumes")];
+  const data = Object.assign(...(await Promise.all(replies)));
+  countUsage(volume, (data.buckets ?? [data]).map((bucket) => bucket.name));
+  return data;
 }
 
 const identity = ({ volume, name }) => ({ volume, name });
@@ -24,8 +30,6 @@ const inVolume = ({ volume }) => (volume === "default" ? undefined : volume);
 const filesOf = (bucket) => link("files", { volume: inVolume(bucket), bucket: bucket.name });
 const optional = { required: false };
 const days = { type: "number", min: 1, max: 36_500, required: false };
-const words = (text) => text.split(/[\s,]+/).filter(Boolean);
-const tags = (texts = []) => h("div.tags", texts.map((text) => h("span.tag", text)));
 
 const access = (bucket) =>
   bucket.public || bucket.shared ? h("span.badge.warning", "public") : h("span.badge", "keys only");
@@ -63,7 +67,7 @@ function remove(bucket) {
 }
 
 function usage({ quota }) {
-  if (!quota) return "No quota";
+  if (!quota) return "None";
   const [used, limit, format] = quota.bytes_max === null && quota.inodes_max !== null
     ? [quota.inodes, quota.inodes_max, number] : [quota.bytes, quota.bytes_max, size];
   return limit === null ? size(used) : h("div", `${format(used)} of ${format(limit)}`, fullness(used / limit));
@@ -72,7 +76,7 @@ function usage({ quota }) {
 function list(data, parameters, writable) {
   const features = (bucket) => Object.entries({
     versioning: bucket.versioning === "Enabled", "Object Lock": bucket.object_lock,
-    lifecycle: bucket.lifecycle, CORS: bucket.cors, policy: bucket.policy,
+    lifecycle: bucket.lifecycle, CORS: bucket.cors, policy: bucket.policy, notifications: bucket.notifications,
   }).filter(([, isOn]) => isOn).map(([name]) => name);
   return card("All buckets", [
     table(data.buckets.map((bucket) => ({ ...bucket, writable })), {
@@ -83,7 +87,9 @@ function list(data, parameters, writable) {
       Owner: (bucket) => bucket.owner,
       Access: access,
       Settings: (bucket) => features(bucket).length > 0 && tags(features(bucket)),
-      Used: usage,
+      ">Objects": (bucket) => objectsOf(bucket.name),
+      ">Size": (bucket) => sizeOf(bucket.name),
+      Quota: usage,
       Actions: (bucket) => [h("a.button", { href: filesOf(bucket) }, "Browse"), remove(bucket)],
     }, empty("buckets", parameters.search ? "Nothing matches" : "No buckets")),
     pager("buckets", parameters, data.next),
@@ -132,7 +138,7 @@ function quota(bucket) {
   const limit = { type: "number", required: false, placeholder: "No limit" };
   const settings = (values) => ({ quota_bytes: Math.round(values.gib * GIB), quota_inodes: Number(values.inodes) });
   const used = bucket.quota ? `${size(bytes)} used · ${number(inodes)}${inodesMax ? ` of ${number(inodesMax)}` : ""} inodes`
-    : "Usage is counted once a quota is set";
+    : "The bucket can grow freely";
   return setting("Quota", bytesMax ? size(bytesMax) : inodesMax ? "Inodes only" : "None",
     [bytesMax && fullness(bytes / bytesMax), used],
     configure("Set quota", bucket, settings, {
@@ -166,7 +172,7 @@ const editJson = (bucket, name, label, example = "") =>
   });
 
 /** A card for a list of rules. `newRule` builds one from the values of `fields`. */
-function rules(bucket, { heading, name, label, member, columns, otherwise, text, fields, newRule }) {
+function rules(bucket, { heading, name, label, member, columns, otherwise, text, fields, newRule, canAdd = true }) {
   const all = bucket[name] ? JSON.parse(bucket[name])[member] : [];
   const saved = (kept) => ({ [name]: kept.length ? JSON.stringify({ [member]: kept }) : "" });
   const drop = (rule) =>
@@ -174,7 +180,7 @@ function rules(bucket, { heading, name, label, member, columns, otherwise, text,
       title: "Remove this rule?", text: `The other ${label} stay.`, submit: "Remove", danger: true,
     });
   return card(heading, table(all, { ...columns, Actions: drop }, note(otherwise)), editJson(bucket, name, label),
-    configure("Add rule", bucket, (values) => saved([...all, newRule(values)]), {
+    canAdd && configure("Add rule", bucket, (values) => saved([...all, newRule(values)]), {
       title: `Add to the ${label} of ${bucket.name}`, text, fields,
     }));
 }
@@ -237,12 +243,31 @@ const cors = (bucket) =>
     }),
   });
 
-function indented(text) {
-  try {
-    return JSON.stringify(JSON.parse(text), null, 2);
-  } catch {
-    return text;
-  }
+function notifications(bucket) {
+  const targets = bucket.targets.filter(({ volumes }) => volumes.includes(bucket.volume));
+  const target = ({ QueueArn }) => {
+    const name = QueueArn.split(":")[4];
+    const known = targets.find((one) => one.name === name);
+    return [h("strong", name), known ? note(known.origin) : h("p.error", "This site has no such target")];
+  };
+  const filters = ({ Filter }) =>
+    Filter ? h("div", Filter.Key.FilterRules.map(({ Name, Value }) => h("p", `${sentence(Name)} `, code(Value)))) : "All objects";
+  return rules(bucket, {
+    heading: "Notification rules", name: "notifications", label: "notification rules", member: "QueueConfigurations",
+    otherwise: ["No events are sent. ", !targets.length && ["Define a webhook first, with ", code("cfs s3 target add"), "."]],
+    text: "The target learns the key of every object that the rule selects.", canAdd: targets.length > 0,
+    columns: { Target: target, Events: (rule) => tags(rule.Events.map((name) => EVENTS[name] ?? name)), "Applies to": filters },
+    fields: () => [
+      select("Target", "arn", Object.fromEntries(targets.map(({ arn, name }) => [arn, name]))),
+      h("div.choices", Object.entries(EVENTS).map(([name, label], at) => checkbox(label, name, at === 0))),
+      h("div.fields", field("Prefix", "prefix", optional), field("Suffix", "suffix", optional)),
+    ],
+    newRule(values) {
+      const FilterRules = ["prefix", "suffix"].filter((name) => values[name]).map((Name) => ({ Name, Value: values[Name] }));
+      const Events = Object.keys(EVENTS).filter((name) => values[name]);
+      return { QueueArn: values.arn, Events, ...(FilterRules.length && { Filter: { Key: { FilterRules } } }) };
+    },
+  });
 }
 
 function policy(bucket) {
@@ -253,8 +278,7 @@ function policy(bucket) {
   const example = JSON.stringify({ Version: "2012-10-17", Statement: [reader] }, null, 2);
   const text = indented(bucket.policy);
   return card("Policy",
-    text ? h("div.document", { tabindex: 0 }, text.split("\n").map((line) => h("div", line)))
-      : note("Only file permissions and ACLs apply."),
+    text ? jsonDocument(text) : note("Only the policies of users, file permissions and ACLs apply."),
     text && configure("Remove policy", bucket, () => ({ policy: "" }), {
       title: `Remove the policy of ${bucket.name}?`, text: "Its grants and its denials end.", submit: "Remove", danger: true,
     }),
@@ -266,10 +290,12 @@ function details(bucket) {
     h("span", "/"), h("a", { href: location.hash }, bucket.name));
   return [
     bucket.problem && banner("warning", "A setting has no effect", `${sentence(bucket.problem)}.`),
-    card(crumbs, facts({ Owner: bucket.owner, Directory: bucket.path, Volume: bucket.volume, Created: dateTime(bucket.created_ms) }),
-      h("a.button", { href: filesOf(bucket) }, "Browse"), remove(bucket)),
+    card(crumbs, facts({
+      Objects: objectsOf(bucket.name), Size: sizeOf(bucket.name), Owner: bucket.owner, Directory: bucket.path,
+      Volume: bucket.volume, Created: dateTime(bucket.created_ms),
+    }), h("a.button", { href: filesOf(bucket) }, "Browse"), remove(bucket)),
     h("div.figures.setting", versioning(bucket), objectLock(bucket), quota(bucket), publication(bucket)),
-    lifecycle(bucket), cors(bucket), policy(bucket),
+    lifecycle(bucket), notifications(bucket), cors(bucket), policy(bucket),
   ];
 }
 
