@@ -60,6 +60,8 @@ MIRROR_HOLDERS = 13
 """From this level, a mirrored metadata node records which disks hold its current copies."""
 CHECKED_FILES = 13
 """From this level, the files `map`, `rebuild`, `genesis` and `session.key` have checksums."""
+RESEAL_COUNTS = 13
+"""From this level, the cursor of a reseal job has the number of keys that it retires."""
 WHOLE_FILES = 13
 """From this level, one operation stores a small file with its attributes."""
 UNCLEAN_STOPS = 12

@@ -185,11 +185,10 @@ def test_wherever_a_leader_dies_the_next_one_finishes(steps: int, *, keeps_curso
         cluster.steps_left = steps
         result, cursor = await cluster.run()
         cluster.steps_left = -1
-        was_retired = 1 not in cluster.vault.volume_keys(cluster.state)
         if result is None:
             result, _ = await cluster.run(cursor if keeps_cursor else b"")
         assert result is not None
-        assert was_retired or result["retired_keys"] >= 1
+        assert result["retired_keys"] >= 1
         await cluster.check(files)
 
     run(main)

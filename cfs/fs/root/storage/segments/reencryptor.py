@@ -143,14 +143,20 @@ class Reencryptor:
             )
 
     async def run(self, job: Job, context: JobContext) -> dict[str, Any]:
-        """Re-encrypt all data under older keys, then retire those keys."""
+        """Re-encrypt all data under older keys, then retire those keys.
+
+        The cursor has the new key's version and, from level 13, the number of older keys.
+        """
         self._check(job.spec)
         await self._relocator.ready()
         number = volume_number(self._replica.state, job.spec.get("volume", ""))
-        first = int(job.cursor or 0) or (await rotate_keys(self._replica, self._vault, number))[0]
-        context.advance(0, cursor=b"%d" % first)
+        first, _, counted = job.cursor.partition(b" ")
+        version = int(first or 0) or (await rotate_keys(self._replica, self._vault, number))[0]
         keys = self._vault.volume_keys(await self._replica.read())
         floors = self._floors(number)
+        older = int(counted or sum(v < floors.get(volume_of_key(v), 0) for v in keys))
+        has_count = self._replica.require().level >= levels.RESEAL_COUNTS
+        context.advance(0, cursor=b"%d" % version + b" %d" % older * has_count)
         current = get_counters(self._replica.state).key_version
         work = _Work(context, ChunkCipher(keys, current, engine=native.volume_key))
         for passes in itertools.count(1):
@@ -165,10 +171,10 @@ class Reencryptor:
             raise self._failure(work, kept)
         context.total = context.done
         return {
-            "version": counter_of_key(first),
+            "version": counter_of_key(version),
             "chunks": work.chunks,
             "bytes": context.done,
-            "retired_keys": retired,
+            "retired_keys": max(retired, older),  # an earlier leader may have retired them
         }
 
     def _floors(self, number: int) -> dict[int, int]:
