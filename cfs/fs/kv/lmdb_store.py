@@ -6,8 +6,9 @@ Stored value, little endian:
     offset 4   ...   value
 
 The checksum covers the key, so a value that damage attached to another key is refused as well.
-A damaged key misleads the search for others, so a read also checks the rows on both sides of what
-it returns. It cannot detect a row that damage removed; the callers' digests catch that.
+A damaged key misleads the search for others, so a scan also checks the rows on both sides of its
+range, and proves an absence. A `get` does not, because that would make a miss four times as slow.
+No read detects a row that damage removed; the callers' digests catch that.
 
 Invariants: a `write` is one LMDB transaction. The map grows by doubling up to `map_bytes_max`;
 growing needs every read transaction of this process closed, so all readers register here and are
@@ -164,7 +165,7 @@ class LmdbStore:
             with self._lock:
                 if self._stale:
                     self._refresh()
-                stored = _get(self._file, self._reader, key)
+                stored: bytes | None = self._reader.get(key)
             self._prefetcher.after(began)
             return None if stored is None else _check(self._file, key, stored)
         except (Corrupt, lmdb.Error):
@@ -395,7 +396,7 @@ class View:
         with self._cursor.lock:
             if self._cursor.txn is None:
                 raise Unavailable(f"{store._file} grew under a view: open another")  # noqa: SLF001
-            stored = _get(store._file, self._cursor.txn, key)  # noqa: SLF001
+            stored: bytes | None = self._cursor.txn.get(key)
         return None if stored is None else _check(store._file, key, stored)  # noqa: SLF001
 
     def scan(
@@ -498,14 +499,6 @@ def _seek_neighbour(cursor: Any, key: bytes, *, reverse: bool) -> bool:
         return True
     cursor.first()
     return False
-
-
-def _get(file: Path, txn: Any, key: bytes) -> bytes | None:
-    """Return a stored value. Raises Corrupt if a damaged key may hide it."""
-    stored: bytes | None = txn.get(key)
-    if stored is None and _batch(txn, key, key + b"\0", 1, file=file)[0]:
-        raise Corrupt(f"{file}: the key {key.hex()} is out of order")
-    return stored
 
 
 def _crc(key: bytes, value: bytes) -> int:

@@ -7,6 +7,7 @@ import re
 import threading
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, suppress
+from itertools import product
 from pathlib import Path
 
 import lmdb
@@ -44,18 +45,17 @@ def test_flipped_bit_and_moved_value_are_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("replacement", [b"a", b"z"])
-def test_a_damaged_key_never_makes_a_record_seem_absent(tmp_path: Path, replacement: bytes) -> None:
+def test_a_damaged_key_never_hides_a_record_from_a_scan(tmp_path: Path, replacement: bytes) -> None:
     keys = [b"key %04d" % number for number in range(0, 120, 2)]
     with closing(LmdbStore(tmp_path)) as store:
         store.write([(key, bytes(150)) for key in keys], sync=True)
-        assert [store.get(key + b"x") for key in (b"", *keys)] == [None] * 61
+        for key, reverse in product((b"", *keys), (False, True)):
+            assert list(store.scan(key + b"x", key + b"y", reverse=reverse)) == []
         with store.file.open("r+b", buffering=0) as file:
             # These are the keys of the leaves, and of the branch page above them.
             for found in list(re.finditer(rb"key \d{4}", file.read())):
                 os.pwrite(file.fileno(), replacement, found.start())
                 for at, key in enumerate(keys):
-                    with suppress(Corrupt):
-                        assert store.get(key) is not None
                     for reverse in (False, True):
                         with suppress(Corrupt):
                             rows = store.scan(key, b"key %04d" % (2 * at + 5), reverse=reverse)

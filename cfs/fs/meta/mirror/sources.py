@@ -369,11 +369,13 @@ class MirroredStore:
     def _has(self, key: bytes, value: bytes, damaged: set[bytes]) -> bool:
         """Return whether the store has a record. Adds the key of a damaged row that is met."""
         try:
-            return self._store.get(key) == value
+            if self._store.get(key) == value:
+                return True
+            list(self._store.scan(key, key + b"\0"))  # this meets the row that hides it
         except Corrupt as error:
             if isinstance(found := error.detail.get("key"), bytes):
                 damaged.add(found)
-            return False
+        return False
 
     def _piece(self, start: bytes) -> list[tuple[bytes, bytes | None]]:
         piece: list[tuple[bytes, bytes | None]] = []
