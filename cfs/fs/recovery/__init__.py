@@ -8,6 +8,7 @@ newer_state updates its access tables, or leaves a review of them
 first_start asks the storage nodes for both, before a restored node serves
 quorum      makes a surviving metadata node the only voter
 mirror_choice chooses the copy of a mirror to restore, and says what it may lack
+mirror_salvage pieces a damaged copy of a mirror together
 mirror_restore recreates a metadata node from its mirror on the data disks
 port        the interfaces of backup stores and progress displays
 directory   a backup store in a local directory

@@ -6,7 +6,7 @@ whether it is current. Only `settle` changes anything.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -31,6 +31,7 @@ from cfs.fs.meta.mirror.copy_format import (
 from cfs.fs.meta.mirror.directory import DIRECTORY, MirrorDirectory
 from cfs.fs.meta.mirror.ending import Empty, Locked, Readable, read_ending
 from cfs.fs.meta.mirror.replay import Replay
+from cfs.fs.recovery.mirror_salvage import salvage
 
 _ADD_DISKS = "add every data disk with --disk, or restore a backup with cfs admin restore"
 
@@ -69,6 +70,8 @@ class Chooser:
         self._unreadable: list[proof.Unreadable] = []
         self._locked: dict[Path, Header] = {}
         self._damaged: list[Readable] = []
+        self._salvaged: Replay | None = None
+        self._master_key = master_key
         for directory in self._directories.values():
             self._read_disk(directory, master_key)
         self._later = [path for path, header in self._locked.items() if self._is_later(header)]
@@ -128,12 +131,12 @@ class Chooser:
         witnesses = [each.witness for each in own if each.path.suffix != REJECTED]
         if is_outdated := proof.is_outdated(copy.witness, witnesses):
             doubts.append(f"{copy.path} is outdated, because the node went on without it")
+        if replay is self._salvaged:
+            doubts.append(f"{copy.path} is damaged, and only the intact parts of copies are used")
+            is_outdated |= copy not in own  # it is only the beginning of one
         if not copy.header.owner.parent:
             self._require_all_disks(replay.files.disks)
-        if later := [path for path in self._later_of(node_id) if path.suffix != REJECTED]:
-            doubts.append(f"{later[0]} needs another master key, and may have later changes")
-        if notes := self._later_notes(node_id, replay):
-            doubts.append(f"{notes[0]} shows that the node has gone on with other disks")
+        doubts += self._signs_of_later_changes(node_id, replay)
         if not doubts:
             unreadable = [each for each in self._unreadable if _node_at(each.path) == node_id]
             lost = [str(path) for path in self._lost_disks]
@@ -194,6 +197,12 @@ class Chooser:
     def _later_of(self, node_id: int) -> list[Path]:
         return [path for path in self._later if node_of(path.name) == node_id]
 
+    def _signs_of_later_changes(self, node_id: int, replay: Replay) -> Iterator[str]:
+        if later := [path for path in self._later_of(node_id) if path.suffix != REJECTED]:
+            yield f"{later[0]} needs another master key, and may have later changes"
+        if notes := self._later_notes(node_id, replay):
+            yield f"{notes[0]} shows that the node has gone on with other disks"
+
     def _later_notes(self, node_id: int, replay: Replay) -> list[Path]:
         """Return the notes of the moves that a copy's history does not have."""
         known = history.decode(replay.files.files.get(history.FILE_NAME))
@@ -208,12 +217,29 @@ class Chooser:
         return [copy for copy in self._copies if copy.header.owner.node_id == node_id]
 
     def _best(self, copies: list[Readable], node_id: int) -> tuple[Readable, Replay]:
+        """Return the best whole copy, unless the intact parts of a damaged one reach further."""
+        best = self._best_whole(copies)
+        for copy in sorted((c for c in copies if c in self._damaged), key=_rank, reverse=True):
+            if best is None or _rank(copy)[:2] > _rank(best[0])[:2]:
+                others = [other for other in self._of(node_id) if other is not copy]
+                with suppress(Corrupt, OSError):
+                    found = salvage(copy, others, self._open, self._master_key)
+                    if found and (best is None or _rank(found[0])[:2] > _rank(best[0])[:2]):
+                        best, self._salvaged = found, found[1]
+        if best is None:
+            fact = f"these disks hold no complete mirror of node {node_id}"
+            raise NotFound(self._text(fact, _ADD_DISKS))
+        return best
+
+    def _open(self, copy: Readable) -> Reader:
+        return Reader(self._directories[copy.path.parents[1]], copy.path.name)
+
+    def _best_whole(self, copies: list[Readable]) -> tuple[Readable, Replay] | None:
         """Return the latest intact copy, or else the latest from which a node would start."""
         startable: tuple[Readable, Replay] | None = None
         for copy in sorted(copies, key=_rank, reverse=True):
             try:
-                file = Reader(self._directories[copy.path.parents[1]], copy.path.name)
-                replay = Replay(copy.cipher, file, copy.end)
+                replay = Replay.of(copy.cipher, self._open(copy), copy.end)
                 for _ in replay.check():
                     pass
             except (Corrupt, OSError) as error:
@@ -225,9 +251,6 @@ class Chooser:
                     startable = copy, replay
             self._damaged.append(copy)
             self.warnings.append(f"{copy.path} cannot be used: {damage}")
-        if startable is None:
-            fact = f"these disks hold no complete mirror of node {node_id}"
-            raise NotFound(self._text(fact, _ADD_DISKS))
         return startable
 
     def _earlier(self, copy: Readable, replay: Replay, verdict: Verdict) -> list[Readable]:

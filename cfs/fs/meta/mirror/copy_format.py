@@ -236,6 +236,21 @@ class Cipher:
             frame, offset = self.frame_at(file, offset)
             yield frame
 
+    def valid_frames(self, file: Reader, end: int) -> Iterator[tuple[Frame, int, int]]:
+        """Yield each readable frame up to an offset, with its start and end."""
+        offset = HEADER_BYTES
+        while offset < end:
+            try:
+                frame, stop = self.frame_at(file, offset)
+            except (Corrupt, OSError):
+                found = -1
+                with suppress(OSError):
+                    found = file.read(offset + 1, _SEARCH_BYTES + _ID_BYTES).find(self._copy_id)
+                offset += 1 + (found if found >= 0 else _SEARCH_BYTES)
+            else:
+                yield frame, offset, stop
+                offset = stop
+
     def frames_backward(self, file: Reader) -> Iterator[tuple[Frame, int]]:
         """Yield each valid frame with its end, beginning with the last. Raises OSError."""
         end = file.size

@@ -288,7 +288,7 @@ class Mirror:
         for disk, copy in sources:
             try:
                 file = Reader(disk.directory, copy.path.name, disk.run)
-                replay = Replay(copy.cipher, file, copy.end)
+                replay = Replay.of(copy.cipher, file, copy.end)
                 _finish(replay.check())
                 if not replay.damage and not self.log.contradicts(replay.segments):
                     _finish(self.log.repair(replay, is_open=False))
@@ -540,7 +540,7 @@ class Mirror:
         end = copy.size
         try:
             file = Reader(copy.disk.directory, copy.path.name, copy.disk.run)
-            replay = Replay(copy.cipher, file, end)
+            replay = Replay.of(copy.cipher, file, end)
             for _ in replay.check():
                 if copy not in self._copies.current:
                     return None

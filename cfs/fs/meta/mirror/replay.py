@@ -10,7 +10,7 @@ a data disk, so it is streamed: one pass finds each key's last write, and anothe
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 
 from crc32c import crc32c
@@ -21,6 +21,7 @@ from cfs.fs.meta.log import wal_replay
 from cfs.fs.meta.log.wal_format import SegmentReader
 from cfs.fs.meta.mirror.copy_format import (
     Cipher,
+    Frame,
     LogSizes,
     LogWrite,
     NodeFiles,
@@ -41,20 +42,25 @@ KEYS_MAX = 1_000_000
 
 
 class Replay:
-    """The contents of a copy up to the offset `end`.
+    """The contents of the frames that each call of `frames` yields.
 
     Its generators pause after each frame. They raise Corrupt or OSError for an unreadable one.
     """
 
-    def __init__(self, cipher: Cipher, file: Reader, end: int) -> None:
+    def __init__(self, frames: Callable[[], Iterator[Frame]]) -> None:
         self.segments: dict[str, bytearray] = {}
         self.files = NodeFiles({}, {})
         self.damage = ""
         """The damage that the copy has taken over from its source."""
         self.is_startable = True
         """Whether a node would start from the copy in spite of that damage."""
-        self._frames = partial(cipher.frames, file, end)
+        self._frames = frames
         self._change_count = 0
+
+    @classmethod
+    def of(cls, cipher: Cipher, file: Reader, end: int) -> Replay:
+        """Return the replay of a copy up to an offset."""
+        return cls(partial(cipher.frames, file, end))
 
     def check(self) -> Iterator[None]:
         """Assemble the log and the small files, and set `damage`."""

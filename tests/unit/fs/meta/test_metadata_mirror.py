@@ -282,8 +282,9 @@ def test_the_copy_of_an_unmounted_disk_is_replaced_and_never_taken_for_current(m
     a.rmdir()
     (tmp_path / "away").rename(a)
     assert machine.assert_restorable().source.path.parents[1] != a
-    for disk in (b, c):
-        flip(files_on(disk)[0], 300)
+    flip(files_on(b)[0], files_on(a)[0].stat().st_size + 40)
+    data = files_on(c)[0].read_bytes()  # a single flipped bit would be made good from `b`
+    files_on(c)[0].write_bytes(data[:200] + bytes(len(data) // 2) + data[200 + len(data) // 2 :])
     with pytest.raises(Refused, match=r"is damaged.*is outdated.*--accept-loss"):
         machine.restore()
     assert list(machine.restored.iterdir()) == []

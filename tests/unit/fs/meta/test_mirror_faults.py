@@ -60,6 +60,11 @@ def flip(disk, offset, name=None):
     disk.flip(name, offset % len(disk.contents()[name]))
 
 
+def size_of(disk):
+    (data,) = disk.contents().values()
+    return len(data)
+
+
 def segments_of(machine):
     return sorted(name for name in machine.system.contents() if name.startswith("wal-"))
 
@@ -992,11 +997,38 @@ def test_damage_is_a_doubt_only_where_it_may_hide_a_change(offsets, doubt):
 def test_a_copy_is_not_current_if_a_damaged_one_has_later_writes():
     machine = mirrored()
     image = machine.disks["a"].image()
-    machine.write()
+    machine.write(2)
     machine.disks["a"].revert(image)
-    flip(machine.disks["b"], 500)
+    flip(machine.disks["b"], size_of(machine.disks["a"]) + 40)
     with pytest.raises(Refused, match="has later writes, but cannot be restored"):
         machine.choose()
+
+
+def test_copies_with_damage_in_different_places_restore_everything_together():
+    machine = mirrored()
+    machine.restart()
+    machine.work(3)
+    for name, offsets in (("a", (500, -900)), ("b", (-2500,))):
+        for offset in offsets:
+            flip(machine.disks[name], offset)
+    with pytest.raises(Refused, match="only the intact parts"):
+        machine.choose()
+    assert_restores(machine, accept_loss=True)
+    machine.start()
+    machine.list_all()
+    assert_whole(machine)
+
+
+def test_copies_with_the_same_damage_restore_the_state_before_it():
+    machine = mirrored()
+    earlier, size = changes_of(machine), size_of(machine.disks["a"])
+    machine.work(3)
+    for name in "ab":
+        flip(machine.disks[name], size + 40)
+    assert machine.restore(accept_loss=True).is_outdated
+    assert oracle.on_system_disk(machine) == earlier
+    machine.start()
+    assert machine.copies() == {"a": [".rejected"], "b": [".rejected"], "c": []}
 
 
 def test_damaged_copies_restore_nothing():
@@ -1051,7 +1083,7 @@ def test_a_restored_node_neither_fears_nor_resumes_the_copies_that_were_given_up
     mount(machine, "a", is_mounted=False)
     machine.work(3)
     mount(machine, "a")
-    flip(machine.disks["b"], 500)
+    flip(machine.disks["b"], size_of(machine.disks["a"]) + 40)
     machine.restore(accept_loss=True)
     machine.list_all()
     machine.start()
