@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import time
 import tomllib
 from collections.abc import Sequence
 from pathlib import Path
@@ -39,6 +40,9 @@ from cfs.fs.store.layout import INDEX
 from cfs.fs.store.ledger import FILE_NAME as LEDGER
 from cfs.fs.store.ledger import Ledger, OwnedDisk
 
+OPEN_S = 15.0
+REPORTED_S = 1.0
+"""The time for two heartbeats."""
 _DISKS = re.compile(
     r"""^([ \t]*disks[ \t]*=[ \t]*)\[(?:"(?:[^"\\\n]|\\.)*"|'[^'\n]*'|\#[^\n]*\n|[\s,])*\]""",
     re.MULTILINE,
@@ -86,13 +90,27 @@ def add_disk(
                 _configure(directory / FILE_NAME, [*configured, str(disk)])
             if listed and listed.removed:
                 ledger.write(entry for entry in ledger.read() or () if entry != listed)
-    if not is_new:
-        outcome = f"{member.name} has the disk {quoted(disk)} already; see cfs node disks"
-    elif processes.running(directory) is not None:
-        outcome = f"{member.name} is running and will use {quoted(disk)} within seconds"
-    else:
-        outcome = f"{member.name} will use {quoted(disk)} when it starts"
-    report("added", outcome, as_json=as_json, name=member.name, disk=str(disk))
+    outcome = f"has the disk {quoted(disk)} already; see cfs node disks"
+    if is_new:
+        outcome = _await_opening(ledger, directory, disk)
+    report("added", f"{member.name} {outcome}", as_json=as_json, name=member.name, disk=str(disk))
+
+
+def _await_opening(ledger: Ledger, directory: Path, disk: Path) -> str:
+    """Wait until a running node lists a disk and has told the cluster, and describe the result."""
+    if processes.running(directory) is None:
+        return f"will use {quoted(disk)} when it starts"
+    deadline = time.monotonic() + OPEN_S
+    while time.monotonic() < deadline:
+        with acting_as_owner(directory):
+            listed = ledger.read() or ()
+        if any(
+            entry.path == str(disk) and entry.disk_id and not entry.given_up for entry in listed
+        ):
+            time.sleep(REPORTED_S)
+            return f"now uses {quoted(disk)}"
+        time.sleep(0.2)
+    return f"has not opened {quoted(disk)} yet; see cfs status"
 
 
 def _check_not_missing(listed: OwnedDisk, directory: Path) -> None:
