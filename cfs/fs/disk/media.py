@@ -12,6 +12,7 @@ wrong kind. So an operator can label the kind, and list the drives in a disk's f
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import os
 import re
@@ -92,7 +93,10 @@ def detect_drives(file_system: FileSystem, root: Path = _ROOT) -> frozenset[str]
 
 
 def drives_of(directory: int, file_system: FileSystem) -> Drives:
-    """Return the drives that an open directory declares, or else the detected ones."""
+    """Return the drives that an open directory declares, or else the detected ones.
+
+    Raises OSError for an I/O error, which leaves unknown whether there is a declaration.
+    """
     try:
         descriptor = os.open(DECLARATION, os.O_RDONLY | os.O_NONBLOCK, dir_fd=directory)
         try:
@@ -102,6 +106,8 @@ def drives_of(directory: int, file_system: FileSystem) -> Drives:
     except FileNotFoundError:
         return Drives(detect_drives(file_system))
     except OSError as error:
+        if error.errno == errno.EIO:
+            raise
         return Drives(detect_drives(file_system), error.strerror or str(error))
     if not _DECLARED.fullmatch(content):
         return Drives(detect_drives(file_system), "it must list names of letters and digits")

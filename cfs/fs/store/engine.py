@@ -334,10 +334,19 @@ class Disk:
             if (count := next(self._measurements)) % DRIVES_EVERY == 0:
                 self._detect_drives()
             is_due = count % (FILES_EVERY + len(self._log) // FILES_PER_MEASUREMENT) == 0
-            if count and is_due and self.usable and (lost := self._log.lost_file(self._synced)):
-                self._fence(Corrupt(f"its file {lost} was deleted or cut short"))
+            if count and is_due and self.usable:
+                self._check_files()
         except OSError as error:
             self.measured = error
+
+    def _check_files(self) -> None:
+        """Fence the disk if it has lost a log file, or if its file system has shut down."""
+        try:
+            if lost := self._log.lost_file(self._synced):
+                self._fence(Corrupt(f"its file {lost} was deleted or cut short"))
+        except OSError as error:
+            if error.errno == errno.EIO:  # others, such as EMFILE, are no fault of the disk
+                self._fence(error)
 
     def probe(self) -> None:
         """Write and sync one block, to time a disk that gets no other writes."""
@@ -356,7 +365,14 @@ class Disk:
         return self._directory.disk_class()
 
     def _detect_drives(self) -> None:
-        self.drives, warning = self._directory.drives()
+        try:
+            self.drives, warning = self._directory.drives()
+        except OSError as error:  # the known drives stay, so that one failure counts once
+            if error.errno != errno.EIO:
+                raise
+            if not self.fenced:
+                self._fence(error)
+            return
         if warning:
             self.warnings["drives"] = (
                 f"disk {self.name}: its file {DECLARATION} is not used ({warning}): correct or "
@@ -742,7 +758,9 @@ class Disk:
         self.fenced = True
         if isinstance(error, Newer):
             self.warnings["fenced"] = f"disk {self.name} accepts no changes: {error}"
-        elif isinstance(error, OSError) and error.errno == errno.EROFS:
+        elif isinstance(error, OSError) and (
+            error.errno == errno.EROFS or self._directory.is_read_only()  # SQLite reports EIO
+        ):
             self.warnings["fenced"] = (
                 f"disk {self.name} accepts no changes: its file system is read-only (see dmesg); "
                 "keep it mounted, as it still serves reads, and drain it (cfs node drain --disk)"

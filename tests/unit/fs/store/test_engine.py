@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import errno
 import random
+from unittest.mock import Mock
 
 import pytest
 
 from cfs.core.errors import Corrupt, NoSpace, NotFound, Refused, Unavailable
 from cfs.fs.store.buffered import IndexDamaged
-from cfs.fs.store.engine import FILES_EVERY, Disk
+from cfs.fs.store.engine import DRIVES_EVERY, FILES_EVERY, Disk
 
 from .rig import Rig, delete, listing, make_put, read, segment_of, store
 
@@ -491,6 +492,36 @@ def test_a_log_file_that_the_disk_removes_itself_is_not_lost():
     disk.checkpoint()
     assert "00000001.volume" not in rig.directory.names()
     assert disk.usable
+
+
+@pytest.mark.parametrize(("code", "is_sound"), [(errno.EIO, False), (errno.EMFILE, True)])
+def test_an_idle_disk_whose_files_cannot_be_opened(code: int, *, is_sound: bool):
+    rig = Rig()
+    disk = rig.open()
+    rig.directory.open = Mock(side_effect=OSError(code, "injected"))  # type: ignore[method-assign]
+    measure_until_checked(disk)
+    assert (disk.is_sound, disk.fenced) == (is_sound, not is_sound)
+
+
+def test_a_disk_keeps_its_drives_when_their_declaration_fails():
+    rig = Rig()
+    disk = rig.open()
+    known = disk.drives
+    rig.directory.drives = Mock(side_effect=OSError(errno.EIO, "injected"))  # type: ignore[method-assign]
+    for _ in range(DRIVES_EVERY):
+        disk.measure()
+    assert (disk.drives, list(disk.warnings)) == (known, ["fenced"])
+
+
+def test_a_read_only_disk_is_recognized_whatever_its_error():
+    rig = Rig()
+    disk = rig.open()
+    store(disk, make_put(1, b"one"))
+    rig.directory.read_only = True
+    rig.directory.fail(2, errno.EIO)
+    with pytest.raises(Unavailable, match="Input/output"):
+        store(disk, make_put(2, b"two"))
+    assert "keep it mounted" in disk.current_warnings()[-1]
 
 
 def test_the_logs_of_a_large_disk_are_checked_less_often(monkeypatch):
