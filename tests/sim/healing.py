@@ -333,6 +333,28 @@ async def one_spare_for_two_dead_disks(scene: Scene) -> None:
     assert_separated(scene)
 
 
+async def a_disk_is_added_while_another_is_away(scene: Scene) -> None:
+    await write(scene, "before", 4)
+    async with stopped(scene.cluster, machine := scene.cluster.machines["storage1"]):
+        (away := machine._all_disks()[3]).vanish()
+        machine.add_disk(*LARGE)
+    await write(scene, "meanwhile", 8)
+    await trio.sleep(2)
+    async with stopped(scene.cluster, machine):
+        away.reappear()
+        machine._all_disks()[4].vanish()
+    await trio.sleep(10)
+    status = await status_with(scene, lambda status: status.disks_survive is not None)
+    assert (status.health, status.disks_survive, fewest_spare_fragments(scene)) == (
+        "degraded",
+        0,
+        0,
+    )
+    await scene.cluster.operate(commands.Set(name="grace_s", value=GRACE_S))
+    await can_lose(scene, 0, 1, "disk_complaint")
+    assert fewest_spare_fragments(scene) == 1
+
+
 def fewest_spare_fragments(scene: Scene) -> int:
     """Return how many fragments the worst segment of a file has beyond those that a read needs."""
     rows = [
@@ -485,6 +507,7 @@ LARGE = (64 * MIB,)
 SHAPES = {
     one_machine_heals: shape(LARGE * 3),
     one_spare_for_two_dead_disks: shape(LARGE * 6, profile="4+2"),
+    a_disk_is_added_while_another_is_away: shape(LARGE * 4),
     an_idle_disk_dies: shape(LARGE * 4),
     a_read_only_disk_has_the_last_copies: shape(LARGE * 4),
     a_read_only_disk_is_drained: shape(LARGE * 4),

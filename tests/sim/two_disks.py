@@ -104,6 +104,23 @@ async def the_disk_with_the_single_copies_fails(scene: Scene) -> None:
     scene.files = kept
 
 
+async def the_last_disk_is_read_only(scene: Scene) -> None:
+    """The replacement of the dead disk gets its data, so that it can be replaced too."""
+    await write_mixed(scene, "before")
+    healing.kill_disk(scene, NAME, 1)
+    await write_mixed(scene, "alone")
+    async with stopped(scene.cluster, machine := scene.cluster.machines[NAME]):
+        machine.replace_failed_disks()
+        machine.disk.read_only = True
+    await status_with(scene, lambda status: status.disks_survive == -1, 20)
+    await status_with(scene, lambda status: status.disks_survive == 0, 20)
+    await write_mixed(scene, "again")
+    async with stopped(scene.cluster, machine):
+        healing.kill_disk(scene, NAME, 0)
+        machine.replace_failed_disks()
+    await is_mirrored(scene)
+
+
 SCENARIOS = {
     scenario.__name__: scenario
     for scenario in (
@@ -113,6 +130,7 @@ SCENARIOS = {
         writes_wait_if_the_setting_says_so,
         only_a_full_disk_refuses_writes,
         the_disk_with_the_single_copies_fails,
+        the_last_disk_is_read_only,
     )
 }
 

@@ -76,7 +76,7 @@ def replace_disk(
         "was drained; that path becomes a new disk"
         if lost.removed
         else "is marked as lost; that path becomes a new disk, and the cluster rebuilds the "
-        "lost data"
+        "lost data\ndo not erase the old disk until the health is ok: it may have the last copies"
     )
     report(
         "given up",

@@ -150,7 +150,7 @@ def _plain_store(store: StoreStat) -> dict[str, Any]:
         "disks": disks,
         "tier": store.tier and _as_dict(store.tier),
         "scrub": store.scrub and _as_dict(store.scrub),
-        "warning_codes": [_as_dict(code) for code in store.warning_codes],
+        "warning_codes": [_as_dict(c) | {"disk_id": c.disk_id.hex()} for c in store.warning_codes],
         "disk_groups": [[disk_id.hex() for disk_id in group] for group in store.disk_groups],
     }
 

@@ -234,6 +234,8 @@ class WarningCode(msgspec.Struct, frozen=True, array_like=True):
     """The disk's name, as in `DiskStat`."""
     kind: str = WarningKind.FAULT.value
     """A `WarningKind`. One from a later release counts as a fault."""
+    disk_id: bytes = b""
+    """The disk that is or was at that path; empty if that is unknown."""
 
 
 class StoreStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -18,6 +18,7 @@ from cfs.core.errors import CfsError, Malformed
 from cfs.core.formats import UNREADABLE, Format
 from cfs.core.levels import (
     ADOPTION,
+    DISK_DETAILS,
     DISK_WEIGHTS,
     INCARNATIONS,
     INVENTORIES,
@@ -253,6 +254,8 @@ class SetDisks(Command, frozen=True, kw_only=True, tag="disks"):
     verified: Annotated[int, Since(INVENTORIES)] = 0
     copied: Annotated[tuple[bytes, ...], Since(SINGLE_COPIES)] = ()
     """The `sole_disks` of the record that a repair has covered."""
+    added: Annotated[int, Since(DISK_DETAILS)] = 0
+    """See `NodeRecord.added_disks`."""
 
 
 class NoteSoleDisk(Command, frozen=True, kw_only=True, tag="sole_disk"):

@@ -200,6 +200,7 @@ def set_disks(kv: Writer, command: commands.SetDisks) -> int:
         msgspec.structs.replace(
             record,
             disks=command.disks,
+            added_disks=command.added,
             mended_ms=command.mended_ms,
             verified=verified,
             sole_disks=tuple(disk for disk in record.sole_disks if disk not in command.copied),

@@ -169,6 +169,13 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """
     suspected_disks: Annotated[int, Since(levels.UNCLEAN_STOPS)] = 0
     """While `is_suspected`, the number of disks that the evidence is about; 0 stands for all."""
+    added_disks: Annotated[int, Since(levels.DISK_DETAILS)] = 0
+    """How many of the `disks` have arrived while others were missing, and may take their place."""
+
+    @property
+    def disk_count(self) -> int:
+        """The number of disks that the node had when it last had all."""
+        return len(self.disks) - self.added_disks
 
     @property
     def is_suspected(self) -> bool:

@@ -61,6 +61,14 @@ class OwnedDisk(msgspec.Struct, frozen=True, kw_only=True):
     size: int | msgspec.UnsetType = msgspec.UNSET
     group: str | msgspec.UnsetType = msgspec.UNSET
 
+    @property
+    def binary_id(self) -> bytes:
+        """The disk's id as the cluster knows it; empty if it is unknown or damaged."""
+        try:
+            return bytes.fromhex(self.disk_id)
+        except ValueError:
+            return b""
+
     def unmounted_text(self, mount_point: str) -> str:
         """Describe the fault if the disk's path is now on a file system further up; else ""."""
         former = self.mount_point

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api.cluster import ClusterMap
+from cfs.core.api.store import WarningCode
 from cfs.core.errors import CfsError, Refused, Unavailable
 from cfs.core.levels import Newer
 from cfs.core.place import stacking
@@ -103,9 +104,13 @@ class DiskOpener:
         return bool(self.failed or self.removed or self._unclaimed or is_outdated)
 
     @property
-    def failures(self) -> dict[str, str]:
-        """The messages in `failed`, by the names of the disks."""
-        return {self._paths[path].name: text for path, text in self.failed.copy().items()}
+    def failures(self) -> list[tuple[str, WarningCode]]:
+        """The messages in `failed`, with their codes."""
+        ids = {disk.path: disk.binary_id for disk in self._listed or ()}
+        return [
+            (text, WarningCode(self._paths[path].name, disk_id=ids.get(path, b"")))
+            for path, text in self.failed.copy().items()
+        ]
 
     def extend(self, disks: Sequence[DiskPath]) -> None:
         """Add configured paths, for the next `open`."""
@@ -224,9 +229,9 @@ class DiskOpener:
         self.sharing.assign(list(self._disks.values()), working, depth)
 
     def _recall_sharing(self, listed: Sequence[OwnedDisk]) -> None:
-        self.sharing.joined |= {bytes.fromhex(disk.disk_id) for disk in listed if disk.joined}
+        self.sharing.joined |= {disk.binary_id for disk in listed if disk.joined}
         for group in {disk.group for disk in listed if disk.group}:
-            self.sharing.form_group(bytes.fromhex(d.disk_id) for d in listed if d.group == group)
+            self.sharing.form_group(d.binary_id for d in listed if d.group == group)
 
     @property
     def _level(self) -> int:
@@ -246,8 +251,8 @@ class DiskOpener:
 
     def _with_group(self, entry: OwnedDisk) -> OwnedDisk:
         groups = self.sharing.groups if self._level >= levels.DISK_DETAILS else {}
-        names = {member.hex(): min(group).hex() for member, group in groups.items()}
-        return replace(entry, group=names.get(entry.disk_id, UNSET))
+        group = groups.get(entry.binary_id)
+        return replace(entry, group=min(group).hex() if group else UNSET)
 
     def _given_up(self, listed: Sequence[OwnedDisk]) -> list[Disk]:
         ids = {disk.disk_id for disk in listed if disk.given_up}

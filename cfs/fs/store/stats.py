@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 
 from cfs.core.api.store import DiskStat, StoreStat, WarningCode, WarningKind
 from cfs.core.api.tier import TierStat
@@ -10,9 +10,11 @@ from cfs.fs.store.committer import Committer
 from cfs.fs.store.engine import FULL_BYTES, Measured
 
 
-def stat_of(committers: Sequence[Committer], failed: Mapping[str, str]) -> StoreStat:
-    """Aggregate the open disks' statistics; `failed` has the other disks' errors by their names."""
-    warnings = [(text, WarningCode(name)) for name, text in failed.items()]
+def stat_of(
+    committers: Sequence[Committer], failed: Iterable[tuple[str, WarningCode]]
+) -> StoreStat:
+    """Aggregate the open disks' statistics; `failed` has the errors of the other disks."""
+    warnings = [*failed]
     disks = disk_stats(committers)
     allocated = index_bytes = 0
     full = True
@@ -20,14 +22,14 @@ def stat_of(committers: Sequence[Committer], failed: Mapping[str, str]) -> Store
         disk = committer.disk
         kinds = {disk.warnings.get("rebuilt"): WarningKind.REBUILT}
         warnings += [
-            (text, WarningCode(disk.name, kinds.get(text, WarningKind.FAULT)))
+            (text, WarningCode(disk.name, kinds.get(text, WarningKind.FAULT), disk.disk_id))
             for text in disk.current_warnings()
         ]
         if isinstance(measured := disk.measured, OSError):
             text = (
                 f"disk {disk.name}: {measured}: check its health, and replace it if it has failed"
             )
-            warnings.append((text, WarningCode(disk.name)))
+            warnings.append((text, WarningCode(disk.name, disk_id=disk.disk_id)))
             continue
         size, free = disk.space()
         allocated += measured.allocated
@@ -38,7 +40,7 @@ def stat_of(committers: Sequence[Committer], failed: Mapping[str, str]) -> Store
             full = False
         elif disk.usable:
             text = _full_text(disk.name, size, disk.reserve_bytes)
-            warnings.append((text, WarningCode(disk.name, WarningKind.FULL)))
+            warnings.append((text, WarningCode(disk.name, WarningKind.FULL, disk.disk_id)))
     totals = [committer.disk.counts().total for committer in committers]
     return StoreStat(
         capacity=sum(d.size for d in disks if d.usable),

@@ -141,7 +141,9 @@ def test_without_a_terminal_every_node_and_problem_has_one_line(
 
 def test_json_has_the_codes_of_the_warnings_and_the_groups_of_disks() -> None:
     [node] = json.loads(json.dumps(as_plain(status("a", warning="words"))))["nodes"]
-    assert node["heartbeat"]["store"]["warning_codes"] == [{"disk": "/a", "kind": "fault"}]
+    assert node["heartbeat"]["store"]["warning_codes"] == [
+        {"disk": "/a", "kind": "fault", "disk_id": ""}
+    ]
     assert node["heartbeat"]["store"]["disk_groups"] == [["61", "62"]]
 
 

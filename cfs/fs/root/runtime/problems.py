@@ -66,6 +66,8 @@ class Cause(msgspec.Struct, frozen=True):
     disk: str = ""
     outlook: str = ""
     """A clause on what the cluster will do about it, for the lines of all the node's disks."""
+    is_full: bool = False
+    """Whether the node or disk only lacks space. All such problems of a node share a line."""
 
 
 class Effect(msgspec.Struct, frozen=True):

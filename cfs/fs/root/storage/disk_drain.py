@@ -178,7 +178,12 @@ class DiskDrains:
         record = find_node(self._replica, node.node_id)
         disks = tuple(disk for disk in record.disks if disk != disk_id)
         await self._replica.propose(
-            commands.SetDisks(node_id=node.node_id, disks=disks, mended_ms=record.mended_ms)
+            commands.SetDisks(
+                node_id=node.node_id,
+                disks=disks,
+                mended_ms=record.mended_ms,
+                added=max(0, record.added_disks - 1),
+            )
         )
         await self._call(node, DrainDisk(disk_id=b"", stop=True))
         await self._wait_while(node, lambda disk: disk.disk_id == disk_id)

@@ -7,7 +7,9 @@ from typing import Any, cast
 
 import pytest
 import trio
+from msgspec.structs import replace
 
+from cfs.core import levels
 from cfs.core.root import commands, records
 from cfs.core.root.records import JobRecord, JobState
 from cfs.fs.root.storage.placement.repair_scheduler import RETRY_S, RepairScheduler
@@ -66,3 +68,21 @@ def test_a_job_that_skipped_groups_is_restarted_only_when_due(
     clock.now_ns += RETRY_S * 1_000_000_000 + 1
     seen.append(poll())
     assert seen == after
+
+    async def take_over() -> None:
+        scheduler.begin()
+
+    clock.now_ns -= RETRY_S * 1_000_000_000
+    trio.run(take_over)
+    assert poll() == after[1], "a new leader cannot tell whether the disks have changed"
+
+
+def test_golden_bytes_of_disks_that_were_added_beside_a_missing_one() -> None:
+    command = commands.SetDisks(node_id=3, disks=(b"a", b"b"), added=1)
+    expected = b"\x01\x97\xa5disks\x03\x92\xc4\x01a\xc4\x01b\x00\x00\x90\x01"
+    assert commands.encode(command) == expected
+    root, ids = placed(3)
+    root.do(commands.SetLevel(level=levels.DISK_DETAILS))
+    root.do(replace(command, node_id=ids[0]))
+    stored = root.kv.get(records.number_key(records.NODE_PREFIX, ids[0]))
+    assert stored.endswith(b"\x92\xc4\x01a\xc4\x01b\x00\x00\x00\x00\x90\x00\x01")

@@ -90,7 +90,8 @@ def test_golden_bytes_of_the_commands_and_records():
     note = commands.NoteSoleDisk(node_id=3, disk_id=b"d")
     assert commands.encode(note) == b"\x01\x93\xa9sole_disk\x03\xc4\x01d"
     repaired = commands.SetDisks(node_id=3, disks=(), copied=(b"d",))
-    assert commands.encode(repaired) == b"\x01\x96\xa5disks\x03\x90\x00\x00\x91\xc4\x01d"
+    assert commands.decode(b"\x01\x96\xa5disks\x03\x90\x00\x00\x91\xc4\x01d") == repaired
+    assert commands.encode(repaired) == b"\x01\x97\xa5disks\x03\x90\x00\x00\x91\xc4\x01d\x00"
 
     root, ids = placed(3)
     root.do(commands.SetLevel(level=levels.SINGLE_COPIES))

@@ -14,6 +14,8 @@ from cfs.core.place.domains import machine_of
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.runtime.problems import CRITICAL, Cause, Effect, Problem
 
+_WATERMARKS = (kinds.DISK_CRITICAL, kinds.DISK_FILLING)
+
 
 def lines(cluster_map: ClusterMap, problems: Sequence[Problem]) -> dict[str, str]:
     """Return the lines for some problems, in their order, each with the name of its kind."""
@@ -40,7 +42,7 @@ def lines(cluster_map: ClusterMap, problems: Sequence[Problem]) -> dict[str, str
 def _same_failures(
     cluster_map: ClusterMap, causes: Sequence[tuple[Problem, Cause]]
 ) -> Iterator[list[tuple[Problem, Cause]]]:
-    """Group the causes by disk, and the nodes that are down by machine.
+    """Group the causes by disk, a lack of space by node, and the nodes that are down by machine.
 
     The problems about a node's disks as a whole are left out if one of those disks is named.
     A missing disk also explains the node's lost fragments.
@@ -50,7 +52,9 @@ def _same_failures(
     groups: dict[object, list[tuple[Problem, Cause]]] = {}
     for problem, cause in causes:
         key: object = problem
-        if cause.disk:
+        if cause.is_full:
+            key = cause.node_id
+        elif cause.disk:
             key = cause.node_id, cause.disk
         elif cause.node_id in (named | lacking if problem.kind == kinds.FRAGMENTS_LOST else named):
             continue
@@ -62,6 +66,10 @@ def _same_failures(
 
 def _describe(cluster_map: ClusterMap, group: Sequence[tuple[Problem, Cause]]) -> str:
     """Return the fact and the action for one failure."""
+    if group[0][1].is_full:  # the watermarks come last, and begin with the fullest disk
+        worst = next((p for p, _ in group if p.kind in _WATERMARKS), group[-1][0])
+        count = len({cause.disk for _, cause in group if cause.disk})
+        return f"{worst}; that node is short of space on {count} disks" if count > 1 else str(worst)
     if len(group) == 1 or group[0][1].disk:
         return str(group[-1][0])  # a disk's last warning is about its present state
     nodes: list[Node] = [n for _, cause in group if (n := cluster_map.node(cause.node_id))]

@@ -23,7 +23,7 @@ from cfs.core.root.records import CertificateRecord, JobRecord, JobState, NodeRe
 from cfs.core.root.rollback import RELINK
 from cfs.core.root.settings import SettingsRecord
 from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.detector import disks_lacking, lacks_fragments, used_of
+from cfs.fs.root.cluster.health.detector import disks_lacking, lacks_fragments, used_of, vacancies
 from cfs.fs.root.cluster.health.lag import Lag
 from cfs.fs.root.cluster.health.shortfalls import Shortfalls
 from cfs.fs.root.cluster.health.supply import Supply
@@ -311,13 +311,13 @@ def watermarks(nodes: Iterable[NodeStatus], settings: SettingsRecord) -> tuple[P
         for disk in (disk for disk in stat.disks if disk.usable):
             used = used_of(disk)
             message = f"disk {disk.name} of {node.name} is {100 * used:.0f} % full: "
+            link = Cause(None, node.node_id, disk.name, is_full=True)
             if used >= settings.critical_share:
                 message += "delete data or add storage NOW"
-                link = Cause(None, node.node_id, disk.name)
                 result.append((used, Problem(kinds.DISK_CRITICAL, message, link)))
             elif used >= settings.warn_share:
                 message += "add storage before it is full"
-                result.append((used, Problem(kinds.DISK_FILLING, message)))
+                result.append((used, Problem(kinds.DISK_FILLING, message, link)))
     return tuple(text for _, text in sorted(result, reverse=True))
 
 
@@ -596,7 +596,9 @@ def _storage_problems(supply: Supply, nodes: Iterable[NodeStatus]) -> list[Probl
         result.append(Problem(kinds.PROFILE_UNFILLED, message, effect))
     return result + [
         Problem(
-            kinds.STORAGE_FULL, f"storage node {node.name} is full: add capacity or delete data"
+            kinds.STORAGE_FULL,
+            f"storage node {node.name} is full: add capacity or delete data",
+            Cause(None, node.node_id, is_full=True),
         )
         for node, stat in _running_stores(nodes)
         if stat.full and not stat.has_no_disk
@@ -639,19 +641,26 @@ def complaints(
     for node, stat in _running_stores(nodes):
         record = by_id.get(node.node_id)
         is_missed = record is None or disks_lacking(record, stat) or lacks_fragments(record, stat)
-        role = Role.STORAGE if record is None or disks_lacking(record, stat) else None
         in_use = {disk.name for disk in stat.disks if disk.usable}
         for warning, code in stat.coded_warnings:
-            link: Cause | None = Cause(role, node.node_id, code.disk)
-            is_trouble = bool(is_missed)
-            if code.disk in in_use:
-                link = (
-                    Cause(None, node.node_id, code.disk) if code.kind == WarningKind.FULL else None
-                )
-                is_trouble = code.kind != WarningKind.REBUILT
+            link: Cause | None = None
+            is_trouble = code.kind != WarningKind.REBUILT
+            if code.disk not in in_use:
+                is_needed = record is None or _may_be_lacking(record, stat, code.disk_id)
+                link = Cause(Role.STORAGE if is_needed else None, node.node_id, code.disk)
+                is_trouble = bool(is_missed)
+            elif code.kind == WarningKind.FULL:
+                link = Cause(None, node.node_id, code.disk, is_full=True)
             problem = Problem(kinds.DISK_COMPLAINT, f"storage node {node.name}: {warning}", link)
             (troubles if is_trouble else notes).append(problem)
     return tuple(troubles), tuple(notes)
+
+
+def _may_be_lacking(record: NodeRecord, stat: StoreStat, disk_id: bytes) -> bool:
+    """Return whether a disk that is out of use may be one whose data has not been rebuilt."""
+    lacking = set(record.disks).difference(stat.usable_disks)
+    is_unknown = not disk_id or not lacking.isdisjoint(vacancies(1))
+    return disk_id in lacking or (is_unknown and bool(lacking))
 
 
 def _running_stores(nodes: Iterable[NodeStatus]) -> Iterator[tuple[NodeStatus, StoreStat]]:

@@ -45,7 +45,7 @@ class Rebuilds:
             if record.node.state not in _SERVING or stats is None:
                 continue
             count = disks_lacking(record, stats)
-            is_complete = len(stats.usable_disks) >= len(record.disks)
+            is_complete = len(stats.usable_disks) >= record.disk_count
             if count and is_complete and stats.lost_ms not in (0, record.mended_ms):
                 yield _replaced_disks(record, count, is_blocked=node_id in self.blocked)
             elif count > sum(disk.hung for disk in stats.disks):  # those are reported as hung
@@ -102,8 +102,9 @@ class Rebuilds:
 
 
 def _missing_disks(record: NodeRecord, count: int, grace_s: float | None) -> Problem:
+    total = max(count, record.disk_count)
     message = (
-        f"storage node {record.node.name} lacks {count} of {len(record.disks)} disks with its "
+        f"storage node {record.node.name} lacks {count} of {total} disks with its "
         "data: mount them and check that storage.disks in its cfs.toml lists them, or replace "
         "them (cfs node replace-disk)"
     )
@@ -122,7 +123,7 @@ def _replaced_disks(record: NodeRecord, count: int, *, is_blocked: bool) -> Prob
     advice = "add a disk, or delete data" if is_blocked else "follow the rebuild (cfs admin jobs)"
     message = (
         f"storage node {record.node.name} has new disks in place of {count} of "
-        f"{len(record.disks)}, and still lacks some of their data: {advice}"
+        f"{record.disk_count}, and still lacks some of their data: {advice}"
     )
     return Problem(kinds.DISK_MISSING, message, Cause(Role.STORAGE, record.node.node_id))
 

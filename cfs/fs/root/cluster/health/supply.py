@@ -274,7 +274,7 @@ class Supply:
         self._disks[node_id] = own if self._slots[node_id] >= self.depth(node_id) else working
         if disks_lacking(record, store):
             self._lacking.add(node_id)
-        if len(working) < len(record.disks):
+        if len(working) < record.disk_count:
             self._shrunk.add(node_id)
 
     def _nodes(self, *states: NodeState) -> list[Node]:

@@ -455,7 +455,7 @@ class Redundancy:
     def _can_rebuild_part(self, node: Node, vacant: int) -> bool:
         """Return whether a node may lack more fragments than the `vacant` places in its stacks.
 
-        The last disk of a mirrored pair has all that it can hold, and must keep its notes.
+        The notes of the last disk of a mirrored pair mark its single copies, and must stay.
         """
         record, stats = self._record({"node": node.node_id}), self._require_stats(node)
         lacking = disks_lacking(record, stats)
@@ -466,7 +466,7 @@ class Redundancy:
             for members in each.lists
             if members[:1] == (node.node_id,)
         )
-        return not is_pair and (lacking > vacant or (lacking == vacant and is_in_doubt))
+        return lacking > vacant or (lacking == vacant and is_in_doubt and not is_pair)
 
     async def _groups_that_fit(self, node: Node) -> int:
         """Return how many groups a node can rebuild in one batch, and leave space for clients."""

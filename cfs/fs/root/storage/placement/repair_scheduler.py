@@ -88,6 +88,8 @@ class RepairScheduler:
         self._was_impaired = False
         self._stable_since = 0.0
         self._summary = _Summary()
+        self._inherited: set[int] = set()
+        """The jobs that had ended when this leader began. It does not know their `_left`."""
 
     async def run(self) -> None:
         """Start the jobs that become due, until cancelled."""
@@ -103,6 +105,7 @@ class RepairScheduler:
         """Reset the repair job scheduler when this node becomes the root Raft leader."""
         self._missing.clear()
         self._left.clear()
+        self._inherited = {j.number for j in jobs.read_jobs(self._replica.state) if jobs.is_over(j)}
         self._summary = _Summary()
         self._stable_since = trio.current_time()
 
@@ -215,9 +218,10 @@ class RepairScheduler:
     async def _check_disks(self, record: NodeRecord) -> None:
         """Track a storage node's disks, and start a repair if it has lost data.
 
-        New disks are recorded, except during their drain, which ends by removing the record. A
-        missing disk is repaired after the grace period. One that returns later may have fragments
-        of groups that have left the node.
+        New disks are recorded, also while others are missing, because they take data at once. The
+        exception is a disk during its drain, which ends by removing the record. A missing disk is
+        repaired after the grace period. One that returns later may have fragments of groups that
+        have left the node.
         """
         node = record.node
         now = trio.current_time()
@@ -230,8 +234,12 @@ class RepairScheduler:
         self._disks[node.node_id] = disks
         if all(d in disks for d in record.disks):
             self._missing.pop(node.node_id, None)
-            if len(disks) > len(record.disks):
-                if any(d.stored for d in stats.disks if d.disk_id not in record.disks):
+            if len(disks) > record.disk_count:
+                if any(
+                    d.stored
+                    for d in stats.disks
+                    if d.disk_id not in record.disks[: record.disk_count]
+                ):
                     await self.start("tidy", {"node": node.name})
                 await self._replica.propose(
                     commands.SetDisks(node_id=node.node_id, disks=disks, mended_ms=record.mended_ms)
@@ -239,12 +247,32 @@ class RepairScheduler:
             elif lacks_fragments(record, stats) or self._is_comparison_due(record):
                 await self.start("repair", {"node": node.name})
             return
+        await self._add_beside_missing(record, stats, [d for d in disks if d not in record.disks])
         since = self._missing.setdefault(node.node_id, now)
         overdue = now - since >= read_settings(self._replica.state).grace_s
         awaited = set(record.disks).difference(disks, vacancies(len(record.disks)))
         overdue = (overdue or not awaited) and node.node_id not in self._detector.in_maintenance
         if overdue or (disks and lacks_fragments(record, stats)):
             await self.start("repair", {"node": node.name})
+
+    async def _add_beside_missing(
+        self, record: NodeRecord, stats: StoreStat, new: list[bytes]
+    ) -> None:
+        """Record the new disks of a node that lacks others.
+
+        Below level 13, a replacement would then count as an addition, and be filled only up to
+        `critical_share`. Its noted loss keeps the node in doubt until the repair records it.
+        """
+        is_counted = self._replica.require().level >= levels.DISK_DETAILS
+        if new and (is_counted or not lacks_fragments(record, stats)):
+            await self._replica.propose(
+                commands.SetDisks(
+                    node_id=record.node.node_id,
+                    disks=(*record.disks, *new),
+                    mended_ms=record.mended_ms,
+                    added=(record.added_disks + len(new)) * is_counted,
+                )
+            )
 
     async def _note_sole_disks(self, record: NodeRecord) -> None:
         """Record the last working disk of a mirrored pair, once it has stored single copies."""
@@ -311,4 +339,8 @@ class RepairScheduler:
         if not job.result.get("groups_left") or age_s >= RETRY_S:
             return False
         basis = get_counters(self._replica.state).placement_epoch, hash(tuple(self._disks.items()))
-        return job.kind != "repair" or self._left.setdefault(job.number, basis) == basis
+        if job.kind != "repair":
+            return True
+        return (
+            job.number not in self._inherited and self._left.setdefault(job.number, basis) == basis
+        )

@@ -143,6 +143,29 @@ async def test_the_warnings_of_an_earlier_release_about_a_disk_have_one_line(sta
 
 
 @staged(machines=ONE_MACHINE)
+async def test_a_full_machine_has_one_line(stage):
+    stage.nodes["s1"].disks = [
+        disk(f"/s1/{n}", used=used) for n, used in enumerate((0.85, 1, 0.99), 1)
+    ]
+    codes = (WarningCode("/s1/2", WarningKind.FULL),)
+    stage.nodes["s1"].store = {"full": True, "warnings": ("it is full",), "warning_codes": codes}
+    status = await status_of(stage)
+    assert len(status.problems) == 5
+    (line,) = status.causes
+    assert line.startswith("disk /s1/2 of s1 is 100 % full")
+    assert line.endswith("on 3 disks")
+
+
+@staged(machines=ONE_MACHINE)
+async def test_a_disk_whose_data_was_rebuilt_has_no_consequences(stage):
+    stage.change_disk("s1", 0, usable=False)
+    codes = tuple(WarningCode(name, disk_id=name.encode()) for name in ("/s1/1", "/s1/old"))
+    stage.nodes["s1"].store = {"warnings": ("failed", "gone"), "warning_codes": codes}
+    failed, gone = (await status_of(stage)).causes
+    assert (BARE in failed, gone) == (True, "storage node s1: gone")
+
+
+@staged(machines=ONE_MACHINE)
 async def test_a_fault_alone_is_a_cause(stage):
     await find(stage, MISSING)
     status = await status_of(stage)
