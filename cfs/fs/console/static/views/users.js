@@ -128,7 +128,7 @@ const groups = (at) => ({
     Policies: (group) => policiesOf(at, "group", group),
     Members: (group) => members(at, group),
     Actions: (group) => [
-      toggle(at, "/groups/enabled", group, "Its policies no longer apply to its members."),
+      toggle(at, "/groups/enabled", group, "The keys of all its members stop working."),
       group.users.length === 0 && remove(at, "/groups/remove", group, "It has no members."),
     ],
   },
