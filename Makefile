@@ -97,6 +97,7 @@ acceptance: acceptance-tools
 # Full sizes, fresh seeds and slow environments, least recently run first: make rotation MINUTES=120
 rotation: acceptance-tools
 	@$(if $(filter kubernetes,$(or $(PARTS),kubernetes)),sh tests/kubernetes/install.sh)
+	@$(if $(filter providers,$(or $(PARTS),providers)),sh tests/kubernetes/install.sh api && $(MAKE) --silent keycloak)
 	$(BIN)/python -m tools.acceptance.rotation --minutes $(MINUTES) $(PARTS)
 
 # The systemd units, fstab and upgrades under real systemd, in containers: see tests/README.md.

@@ -26,6 +26,7 @@ if [ "${1:-}" = cross ]; then
   esac
 fi
 [ "${1:-}" = network ] && packages="fio iperf3 iproute2 iputils-ping nftables postgresql vde-switch vde-wirefilter"
+[ "${1:-}" = keycloak ] && packages=maven
 [ "${1:-}" = lintian ] && packages=lintian
 [ "${1:-}" = acceptance ] && packages="firefox-esr podman skopeo postgresql runc stress-ng libacl1-dev"
 [ "${1:-}" = test ] && packages="$packages chromium cpio util-linux-extra"

@@ -7,7 +7,7 @@ VERSION :=
 ARCHITECTURES :=
 release release-tools: ARCHITECTURES := amd64 arm64
 
-.PHONY: dist-tools release-tools actionlint seaweedfs minio firefox sso suites old-glibc dist lintian accepted release publish download verify ci mutants
+.PHONY: dist-tools release-tools actionlint seaweedfs minio firefox sso keycloak suites old-glibc dist lintian accepted release publish download verify ci mutants
 
 dist-tools: setup docs
 	@sh packaging/packages.sh dist
@@ -43,6 +43,9 @@ sso: setup
 	  --override-channels -c conda-forge nodejs=22 awscli=2 >/dev/null
 	@cp tests/system/oidc_server/package*.json $(SSO)
 	@cd $(SSO) && PATH=$(SSO)/bin:$$PATH npm ci --silent --ignore-scripts --no-audit --no-fund
+
+keycloak:
+	@sh tests/system/keycloak.sh $(VENV)/tools/keycloak
 
 # The file system test suites of the acceptance tests. Debian 12 packages neither.
 suites: setup

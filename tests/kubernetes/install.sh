@@ -2,6 +2,7 @@
 # Installs the programs of the Kubernetes tests into ~/.cache/cfs/kubernetes, and no service:
 # Kubernetes and Helm from conda-forge, the container runtime from Debian, and the CSI sidecars and
 # csi-sanity from Go modules. The Go programs take about six minutes of CPU time, once.
+# With the argument `api`, it stops after the first of those, which has the API server.
 set -eu
 prefix=${XDG_CACHE_HOME:-$HOME/.cache}/cfs/kubernetes
 mkdir -p "$prefix/bin" && cd "$prefix"
@@ -51,6 +52,7 @@ go_modules() {
 csi=github.com/kubernetes-csi
 step conda_forge kubernetes-server=1.34.3 kubernetes-node=1.34.3 kubernetes-client=1.34.3 \
   etcd=3.4.16 kubernetes-helm=4.2.0
+[ "${1:-}" != api ] || exit 0
 step debian containerd runc containernetworking-plugins busybox-static
 step go_modules $csi/external-snapshotter/client/v8@v8.6.0 \
   $csi/csi-test/v5/cmd/csi-sanity@v5.4.0 \

@@ -266,10 +266,10 @@ def test_signing_out_ends_both_sessions_and_the_next_sign_in_asks_again(
     assert hint["nonce"] == visits[0]["nonce"]
 
 
-def federate(gateway, token):
+def federate(gateway, token, rule="staff"):
     config = Config(signature_version=UNSIGNED, retries={"total_max_attempts": 1})
     client = boto3.client("sts", endpoint_url=gateway, region_name="us-east-1", config=config)
-    role = {"RoleArn": "arn:aws:iam::000000000000:role/staff", "RoleSessionName": "test"}
+    role = {"RoleArn": f"arn:aws:iam::000000000000:role/{rule}", "RoleSessionName": "test"}
     return client.assume_role_with_web_identity(WebIdentityToken=token, **role)["Credentials"]
 
 

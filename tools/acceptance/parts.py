@@ -26,6 +26,7 @@ PARTS = {
     "faults": "system/chaos system/crash system/damaged_meta system/full_disk system/lost_data "
     "system/prefix system/repair system/revival system/scrub system/stalls",
     "packages": "system/arm64 system/image system/old_glibc system/release",
+    "providers": "system/real_providers",
     "system-1": "system/[a-l]*",
     "system-2": "system/*",
     "kubernetes": "kubernetes/*",
@@ -37,7 +38,12 @@ PARTS = {
     "guests": "guests/*",
 }
 """The directories or modules of each part. A module belongs to the first part that matches it."""
-ROTATION_ONLY = ("tests/kubernetes/", "tests/guests/", "tests/upgrade/test_upgrade.py")
+ROTATION_ONLY = (
+    "tests/kubernetes/",
+    "tests/guests/",
+    "tests/upgrade/test_upgrade.py",
+    "tests/system/test_real_providers.py",
+)
 """The gate leaves out these modules, and single tests that are marked `rotation`."""
 GATE_GUESTS = ("canary_from_release", "kernel_mounts", "one_machine", "packages", "readme", "units")
 """The modules of `tests/guests` that the gate runs nevertheless."""
