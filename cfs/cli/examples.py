@@ -471,9 +471,9 @@ cfs s3 user remove ann
 cfs s3 group add staff ann bob
 # List the groups
 cfs s3 group list
-# Suspend the policies of a group
+# Suspend all members of a group
 cfs s3 group disable staff
-# Let them apply again
+# Let the members work again
 cfs s3 group enable staff
 # Take a user out of a group
 cfs s3 group remove staff bob

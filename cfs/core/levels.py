@@ -189,8 +189,6 @@ S3_USERS = 13
 """The feature level for S3 users, groups and policies, and for sign-on rules that add up."""
 S3_KEY_IMPORT = 6
 """The feature level for adding S3 access keys with a given id and secret."""
-S3_IMPORT = 9
-"""The feature level for imported S3 versions, which keep their id of another service."""
 S3_ORIGINS = 9
 """The feature level for the origins from which browsers may use all buckets."""
 TEMPORARY_KEYS = 10

@@ -1,7 +1,7 @@
 """Follows `docs/minio.md` from a real MinIO with the real `mc`, and compares the copy.
 
-`cfs up` stands in for the first step, which needs systemd. MinIO is the oracle: every identity
-sends the same requests to both servers, and must get the same verdicts.
+`cfs up` stands in for the first step, which needs systemd. `test_minio_identities.py` compares
+the rights of users.
 """
 
 import datetime as dt
@@ -347,46 +347,13 @@ def test_short_pages_of_minio_hold_every_version(move, monkeypatch):
     assert len(whole) == len(history(move.old, "photos"))
 
 
-def verdicts(s3):
-    """Return the status of each of many requests; they leave the current objects as they are."""
-    found = {}
-
-    def note(call, **arguments):
-        answer = outcome(call, **arguments)
-        if not isinstance(answer, int) and "Body" in answer:
-            answer["Body"].read()
-        found[call.__name__, *arguments.values()] = answer if isinstance(answer, int) else 200
-
-    for bucket, prefixes in (
-        ("photos", ("", "private/")),
-        ("bucket", ("", "private/")),
-        ("home", ("ann/", "ann/in/", "bob/")),
-    ):
-        note(s3.get_bucket_versioning, Bucket=bucket)
-        for prefix in prefixes:
-            note(s3.list_objects_v2, Bucket=bucket, Prefix=prefix)
-            key = "cat.jpg" if (bucket, prefix) == ("photos", "") else f"{prefix}x"
-            note(s3.get_object, Bucket=bucket, Key=key)
-            note(s3.get_object, Bucket=bucket, Key=key, VersionId="null")
-            note(s3.get_object_tagging, Bucket=bucket, Key=key)
-            note(s3.put_object, Bucket=bucket, Key=f"{prefix}probe")
-            note(s3.delete_object, Bucket=bucket, Key=f"{prefix}probe")
-    return found
-
-
-@pytest.mark.parametrize("access", ["", *USERS, *ACCOUNTS])
-def test_each_identity_has_the_access_that_it_had(move, access):
-    theirs, ours = (verdicts(client(url, access, f"{access}-secret")) for url in move.urls)
-    assert {request: ours[request] for request in theirs if ours[request] != theirs[request]} == {}
-
-
 def test_applications_find_their_buckets_and_locks_hold(move):
     app = client(move.urls[1], "app", "app-secret")
     assert [bucket["Name"] for bucket in app.list_buckets()["Buckets"]] == list(BUCKETS)
     with pytest.raises(ClientError, match="BucketAlreadyOwnedByYou"):
         app.create_bucket(Bucket="photos")
-    bob = client(move.urls[1], "bob", "bob-secret")
-    assert [bucket["Name"] for bucket in bob.list_buckets()["Buckets"]] == ["home"]
+    ann = client(move.urls[1], "ann", "ann-secret")
+    assert [bucket["Name"] for bucket in ann.list_buckets()["Buckets"]] == ["photos"]
     for version in move.old.list_object_versions(Bucket="locked", Prefix="kept")["Versions"]:
         target = {"Bucket": "locked", "Key": "kept", "VersionId": version["VersionId"]}
         assert outcome(move.new.delete_object, **target) == 403

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Collection
 from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from msgspec.structs import replace
 
 from cfs.cli.calls import call_root, run_once
 from cfs.cli.commands.snapshot import call_admin
@@ -16,13 +17,15 @@ from cfs.cli.gateway_volumes import warn_about_gateways
 from cfs.cli.location import ADMIN, Administrator
 from cfs.cli.output.meter import Meter
 from cfs.cli.output.report import Events, report
+from cfs.cli.propagation import wait_for_gateways
 from cfs.cli.secret_input import SecretFile, read_secret_key
 from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.methods import ROOT_MAP
 from cfs.core.api.root import GetMap
+from cfs.core.api.s3_users import UIDS
 from cfs.core.api.volumes import DEFAULT_NAME, check_name, path_of
-from cfs.core.errors import CfsError, Malformed, NotFound, Refused
+from cfs.core.errors import CfsError, NotFound, Refused
 from cfs.fs.display.escaping import one_line
 from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.s3_identity import Identity, identity_of
@@ -44,6 +47,9 @@ def import_minio(
     delete: Annotated[  # noqa: FBT002
         bool, typer.Option("--delete", help="Delete the copies of what MinIO has deleted.")
     ] = False,
+    rights_only: Annotated[  # noqa: FBT002
+        bool, typer.Option("--rights-only", help="Copy only users, keys and policies.")
+    ] = False,
     user: Annotated[str, typer.Option(help="The buckets' owner in CFS. Default: you.")] = "",
     volume: Annotated[str, typer.Option(help="The volume to copy into. Default: default.")] = "",
     ca: Annotated[Path | None, typer.Option(help="PEM file with the CA of MinIO.")] = None,
@@ -52,11 +58,12 @@ def import_minio(
 ) -> None:
     """Copy the users, buckets and object versions of a running MinIO.
 
-    Users keep their keys and their rights, and objects their versions, times, metadata, tags and
-    locks. MinIO's root user acts as --user. MinIO is only read. Repeat the command to copy what has
-    changed since; each pass also replaces the settings and policies of its buckets. The copy of
-    a bucket that MinIO has removed is closed, and deleted only with --delete and --bucket. The
-    command lists what CFS cannot take over, and fails if it could not copy a key, a bucket or an
+    Users, groups, policies and keys stay as they are, and objects keep their versions, times,
+    metadata, tags and locks. MinIO's root user acts as --user. MinIO is only read. Repeat the
+    command to copy what has changed since; each pass also replaces the imported users and the
+    settings and policies of its buckets, and removes the users that MinIO has removed. The copy of
+    a removed bucket loses its policy, and is deleted only with --delete and --bucket. The command
+    lists what CFS cannot take over, and fails if it could not copy a user, a key, a bucket or an
     object, or if MinIO has counted more objects than it lists.
     """
     from cfs.fs.gateway.s3.minio import identities  # noqa: PLC0415 - slow import
@@ -68,6 +75,8 @@ def import_minio(
         report(kind, f"{start}: {one_line(message)}", as_json=as_json, message=message)
 
     owner, volume, tally = identity_of(user, ""), volume or DEFAULT_NAME, Tally(say)
+    if rights_only and delete:
+        raise ConfigurationError("--rights-only changes no object; omit it, or omit --delete")
     _check_cluster(directory, volume)
     certificate = ca.read_text(errors="replace") if ca else ""
     if ca and "BEGIN CERTIFICATE" not in certificate:
@@ -79,11 +88,14 @@ def import_minio(
         if removed and not delete:
             raise NotFound(f"{source.url} has no bucket {removed[0]}; check --bucket")
         names = _unmapped(directory, wanted or present, volume, tally)
-        uids = _import_keys(directory, deployment, owner, volume, tally)
+        imported = _import_users(directory, deployment, owner, volume, tally)
         with Meter("import", unit="bytes", as_json=as_json) as meter:
             tally.advance = meter.advance
-            job = _Pass(directory, source, deployment, uids, owner, volume, tally, delete)
-            run_once(job.copy, names, present, not wanted)
+            job = _Pass(directory, source, deployment, owner, volume, tally, delete, rights_only)
+            is_alone = run_once(job.copy, names, present, not wanted)
+    _end_leftovers(directory, imported.leftovers, tally, is_alone=is_alone)
+    if imported.leftovers or imported.affected:
+        wait_for_gateways()
     warn_about_gateways(directory, "s3", "" if volume == DEFAULT_NAME else volume)
     counts = tally.counts
     report("imported", _summary(counts), as_json=as_json, **dataclasses.asdict(counts))
@@ -94,7 +106,7 @@ def import_minio(
 def _check_cluster(directory: Path, volume: str) -> None:
     cluster_map = call_root(directory, ROOT_MAP, GetMap(have_epoch=0)).map
     assert cluster_map is not None
-    levels.require(levels.S3_IMPORT, cluster_map.level, "cfs s3 import")
+    levels.require(levels.S3_USERS, cluster_map.level, "cfs s3 import")
     if cluster_map.follows:
         raise Refused(f"this site is a read-only secondary; import at {cluster_map.follows}")
     if volume != DEFAULT_NAME:
@@ -111,48 +123,43 @@ def _unmapped(directory: Path, wanted: list[str], volume: str, tally: Tally) -> 
     return names
 
 
-def _import_keys(
+def _import_users(
     directory: Path, deployment: Deployment, owner: Identity, volume: str, tally: Tally
-) -> dict[str, int]:
-    """Import the access keys, and return the uids of those that policies limit.
+) -> admin.S3UsersImported:
+    """Import the users, groups, policies and keys. Raises Refused for the root user's key."""
+    ids = {"uid": owner["uid"], "gid": owner["gid"], "groups": owner["groups"]}
+    request = admin.S3UsersImport(
+        origin=deployment.id,
+        keys=tuple(key if key.s3_user else replace(key, **ids) for key in deployment.keys),
+        users=deployment.users,
+        groups=deployment.groups,
+        policies=deployment.policies,
+        volume=volume,
+    )
+    imported = call_admin(directory, request)
+    tally.counts.users, tally.counts.keys = imported.users, imported.keys
+    for name in imported.removed:
+        tally.report("removed", name)
+    for message in imported.renamed:
+        tally.omit(message)
+    for message in imported.failures:
+        tally.fail(message)
+    return imported
 
-    Raises Refused for the root user's key: no policy gives access unless its author has a key.
+
+def _end_leftovers(
+    directory: Path, leftovers: Collection[str], tally: Tally, *, is_alone: bool
+) -> None:
+    """Remove the keys that an import below level 13 has made, and that MinIO no longer has.
+
+    Such a key does not name its deployment, and one that acts as the owner may be the owner's own.
     """
-    from cfs.fs.gateway.s3.minio.identities import UIDS, assign_uids  # noqa: PLC0415 - slow import
-
-    rows = {row.access: row for row in call_admin(directory, admin.S3KeyList()).keys}
-    uids = assign_uids(deployment.identities, {access: row.uid for access, row in rows.items()})
-    root = deployment.identities[0].access
-    for one in deployment.identities:
-        acts_as: Identity = owner | {"user": root}
-        if not one.is_root:
-            uid = uids[one.access]
-            acts_as = {"user": one.access, "uid": uid, "gid": uid, "groups": ()}
-        request = admin.S3KeyImport(access=one.access, secret=one.secret, **acts_as, volume=volume)
-        try:
-            _import_key(directory, request, rows.pop(one.access, None))
-        except (Malformed, Refused) as error:
-            if one.access == root:
-                raise
-            tally.fail(f"access key {one.access}: {error}")
-        else:
-            tally.counts.keys += 1
-    for row in rows.values():
-        if row.volume == volume and (row.uid in UIDS or row.user == root):
+    for row in call_admin(directory, admin.S3KeyList()).keys if leftovers else ():
+        if row.access in leftovers and is_alone and row.uid in UIDS:
+            call_admin(directory, admin.S3KeyRemove(access=row.access))
+            tally.report("removed", f"access key {row.access}")
+        elif row.access in leftovers:
             tally.omit(f"the revocation of access key {row.access}; see cfs s3 key remove")
-    return uids
-
-
-def _import_key(directory: Path, request: admin.S3KeyImport, had: admin.S3KeyRow | None) -> None:
-    """Import a key, replacing it if an earlier pass has imported it with another secret."""
-    try:
-        call_admin(directory, request)
-    except Refused:
-        same = request.user, request.uid, request.volume
-        if had is None or had.grants or (had.user, had.uid, had.volume) != same:
-            raise
-        call_admin(directory, admin.S3KeyRemove(access=request.access))
-        call_admin(directory, request)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -162,13 +169,14 @@ class _Pass:
     directory: Path
     source: Source
     deployment: Deployment
-    uids: Mapping[str, int]
     owner: Identity
     volume: str
     tally: Tally
     delete: bool
+    rights_only: bool
 
-    async def copy(self, names: list[str], present: list[str], is_whole: bool) -> None:  # noqa: FBT001
+    async def copy(self, names: list[str], present: list[str], is_whole: bool) -> bool:  # noqa: FBT001
+        """Copy buckets, and return whether the volume has those of no other MinIO."""
         from cfs.fs.gateway.s3.minio.buckets import BucketImport  # noqa: PLC0415 - slow import
         from cfs.fs.gateway.s3.minio.objects import Copier  # noqa: PLC0415 - slow import
         from cfs.fs.gateway.s3.minio.removed import RemovedBuckets  # noqa: PLC0415 - slow import
@@ -188,12 +196,15 @@ class _Pass:
             )
             root = (await files.walk(path_of(self.volume))).ino
             owner = Principal(self.owner["uid"], self.owner["gid"], None)
-            buckets = BucketImport(copier, self.deployment, self.uids, root, owner)
+            buckets = BucketImport(copier, self.deployment, root, owner)
             removed = RemovedBuckets(copier, self.deployment.id, root)
             if is_whole:
                 await removed.close_all(present)
+                await buckets.report_strangers()
+            run = buckets.run_policy if self.rights_only else buckets.run
             for name in names:
-                await (buckets.run if name in present else removed.delete)(name)
+                await (run if name in present else removed.delete)(name)
+            return not await buckets.has_other_deployments()
 
 
 def _summary(counts: Counts) -> str:
@@ -201,7 +212,10 @@ def _summary(counts: Counts) -> str:
         f"versions: {counts.copied} copied ({amount(counts.copied_bytes)}), {counts.updated} "
         f"updated, {counts.deleted} deleted, {counts.unchanged} unchanged"
     )
-    lines = [f"access keys: {counts.keys}, buckets: {counts.buckets}", versions]
+    lines = [
+        f"users: {counts.users}, access keys: {counts.keys}, buckets: {counts.buckets}",
+        versions,
+    ]
     if counts.postponed:
         lines.append(f"objects that changed meanwhile: {counts.postponed}; repeat the command")
     return "\n".join(lines)

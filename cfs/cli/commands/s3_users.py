@@ -71,9 +71,15 @@ def list_users(
     *, volume: Volume = "", directory: Administrator = ADMIN, as_json: Json = False
 ) -> None:
     """List the S3 users with their groups, their own policies and their keys."""
-    listed = call_admin(directory, admin.S3UserList(volume=volume)).users
+    table = call_admin(directory, admin.S3UserList(volume=volume))
+    listed, off = table.users, {group.name for group in table.groups if not group.enabled}
+    states = {row.name: "disabled by a group" for row in listed if off.intersection(row.groups)}
     rows = [
-        (row.name, _state(row), *map(", ".join, (row.groups, row.policies, row.keys)))
+        (
+            row.name,
+            states.get(row.name, _state(row)),
+            *map(", ".join, (row.groups, row.policies, row.keys)),
+        )
         for row in listed
     ]
     columns = ("user", "state", "groups", "policies", "keys")
@@ -147,7 +153,7 @@ def list_groups(
 def disable_group(
     name: GroupName, *, volume: Volume = "", directory: Administrator = ADMIN, as_json: Json = False
 ) -> None:
-    """Suspend the policies of a group, including their Deny statements."""
+    """Suspend all keys of a group's members, and wait until the gateways reject them."""
     change(directory, admin.S3GroupEnable(name=name, enabled=False, volume=volume))
     report("disabled", f"group {name} is disabled", as_json=as_json, name=name)
 
@@ -156,7 +162,7 @@ def disable_group(
 def enable_group(
     name: GroupName, *, volume: Volume = "", directory: Administrator = ADMIN, as_json: Json = False
 ) -> None:
-    """Let the policies of a disabled group apply again."""
+    """Let the members of a disabled group use their keys again."""
     change(directory, admin.S3GroupEnable(name=name, enabled=True, volume=volume))
     report("enabled", f"group {name} is enabled", as_json=as_json, name=name)
 

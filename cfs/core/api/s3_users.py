@@ -52,7 +52,7 @@ class User(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Group(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Policies for all users that name the group. Those of a disabled group do not apply."""
+    """Policies for all users that name the group. Disabling it suspends them, as in MinIO."""
 
     name: str
     volume: int = 0
@@ -113,9 +113,10 @@ def active_users(table: Directory) -> dict[Name, Attached]:
     for user in (user for user in table.users if user.enabled):
         try:
             joined = [groups[user.volume, name] for name in user.groups]
-            names = [*user.policies, *(n for one in joined if one.enabled for n in one.policies)]
+            names = [*user.policies, *(name for group in joined for name in group.policies)]
             documents = {n: BUILT_IN.get(n) or policies[user.volume, n].document for n in names}
         except KeyError:
             continue
-        active[user.volume, user.name] = Attached(user, documents)
+        if all(group.enabled for group in joined):
+            active[user.volume, user.name] = Attached(user, documents)
     return active

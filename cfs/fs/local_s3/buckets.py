@@ -318,17 +318,21 @@ class BucketAdmin:
                 problem = "the policy allows nothing, because its author is unknown; set it again"
             elif lends and not key_of_user(author or 0, self._access):
                 problem = self._without_key(name, author or 0)
+            elif settings.policy != policy.for_users(settings):
+                problem = "as in MinIO, the policy does not apply to users, until it is set again"
         except (S3Error, Corrupt) as error:
             problem = f"the bucket is blocked by an invalid setting: {error}"
         lock, row = settings.lock or LockConfiguration(), quotas.get(attr.ino)
         key = key_of_user(attr.uid, self._access)
+        names = (user.name for user in self._access.users if user.uid == attr.uid)
+        owner = key.user if key else next(names, "")
         return BucketDescription(
             name=name,
             volume=self._access.name,
             path=self._path(name),
             mapped=bool(self._definition(name).path),
             uid=attr.uid,
-            owner=key.user if key else await trio.to_thread.run_sync(user_name, attr.uid),
+            owner=owner or await trio.to_thread.run_sync(user_name, attr.uid),
             created_ms=attr.btime_ns // 1_000_000,
             public=await publication.is_published(files, self._access, name, attr.ino),
             shared=shared,

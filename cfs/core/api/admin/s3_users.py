@@ -69,7 +69,7 @@ class S3GroupAdd(Request[S3Change], frozen=True, kw_only=True):
 
 
 class S3GroupEnable(Request[S3Change], frozen=True, kw_only=True):
-    """Suspend or resume the policies of a group. Raises NotFound."""
+    """Suspend or resume all keys of a group's members. Raises NotFound."""
 
     RULES = _change("s3_group_enable", "an S3 group")
 

@@ -173,7 +173,7 @@ async def add_to_group(call: Call, request: Members) -> admin.Done:
 
 @routes.action("/groups/enabled", "administrator", partial(_enable_command, "group"))
 async def enable_group(call: Call, request: Enabling) -> admin.Done:
-    """Suspend or resume the policies of a group."""
+    """Suspend or resume all keys of a group's members."""
     name, volume = request.name, volume_of(request)
     command = admin.S3GroupEnable(name=name, enabled=request.enabled, volume=volume)
     return await _change(call, command)

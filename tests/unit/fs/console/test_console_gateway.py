@@ -111,7 +111,7 @@ def test_the_gateway_stays_for_a_download_and_ends_when_idle(monkeypatch):
 @pytest.mark.parametrize("content", [b"", b" \n", b"\xff\x00\xfe", b"{" * (2 << 20)], ids=len)
 def test_an_empty_or_unreadable_file_does_not_remove_a_policy(tmp_path, content):
     (tmp_path / "policy").write_bytes(content)
-    read = partial(s3_bucket._read_document, "--policy")
+    read = partial(s3_bucket.read_document, "--policy")
     with pytest.raises(CfsError, match="give JSON or none"):
         read(str(tmp_path / "policy"))
     assert (read("none"), read(None), read("{}")) == ("", None, "{}")

@@ -125,7 +125,7 @@ def of_bucket(
     allowed: Collection[str],
 ) -> Permission:
     """Add a bucket's policy to the result of `of_identity`. Raises AccessDenied on a Deny."""
-    if not settings.policy:
+    if not (settings.policy if intent.user is None else policy.for_users(settings)):
         return Permission(bool(allowed) and intent.needed.issubset(allowed), Verdict.SILENT)
     verdicts = _verdicts(name, settings, access, intent)
     rest = [verdicts[action] for action in intent.needed if action not in allowed]

@@ -8,6 +8,7 @@ have no effect.
 from __future__ import annotations
 
 from functools import lru_cache
+from itertools import filterfalse
 from typing import Any
 
 import msgspec
@@ -44,7 +45,7 @@ def check(text: str, *, knows_all_actions: bool) -> None:
     for statement in _parse(text):
         ours = [name for name in statement.actions if not name.startswith(_OTHER_SERVICES)]
         if knows_all_actions or statement.allows == statement.not_actions:
-            for pattern in (pattern for pattern in ours if not is_action(pattern)):
+            for pattern in filterfalse(is_known, statement.actions):
                 message = f"{pattern} is not an action, such as s3:GetObject"
                 raise S3Error("MalformedPolicy", message)
         for resource in statement.resources if ours or statement.not_actions else ():
@@ -56,6 +57,11 @@ def check(text: str, *, knows_all_actions: bool) -> None:
 def is_action(pattern: str) -> bool:
     """Return whether a pattern matches an S3 action."""
     return any(matches(pattern.lower(), action) for action in _KNOWN)
+
+
+def is_known(pattern: str) -> bool:
+    """Return whether a new policy can have a pattern among its actions."""
+    return is_action(pattern) or pattern.lower().startswith(_OTHER_SERVICES)
 
 
 @lru_cache(maxsize=8192)

@@ -196,10 +196,12 @@ def grants_by_name(policy: str, bucket: str, action: str, names: set[str]) -> bo
     )
 
 
-def signed(policy: str, uid: int, *, for_owner: bool = False) -> PolicyAuthor:
+def signed(
+    policy: str, uid: int, *, for_owner: bool = False, anonymous_only: bool = False
+) -> PolicyAuthor:
     """Return the authorship record of a bucket policy: a uid and the policy's digest."""
     digest = hashlib.sha256(policy.encode()).hexdigest()
-    return PolicyAuthor(uid=uid, sha256=digest, for_owner=for_owner)
+    return PolicyAuthor(uid=uid, sha256=digest, for_owner=for_owner, anonymous_only=anonymous_only)
 
 
 def author_of(settings: BucketConfiguration) -> int | None:
@@ -211,6 +213,13 @@ def author_of(settings: BucketConfiguration) -> int | None:
 def is_for_owner(settings: BucketConfiguration, owner: int) -> bool:
     """Return whether an S3 user has set a bucket's policy on behalf of its present owner."""
     return bool(settings.author and settings.author.for_owner) and author_of(settings) == owner
+
+
+def for_users(settings: BucketConfiguration) -> str:
+    """Return the policy that applies to signed requests, which an imported one may not."""
+    author = settings.author
+    is_exempt = author and author.anonymous_only and author_of(settings) is not None
+    return "" if is_exempt else settings.policy
 
 
 def is_public(policy: str, bucket: str) -> bool:

@@ -1,8 +1,8 @@
 """Imports the users, buckets and object versions of a running MinIO (`cfs s3 import`).
 
 source      a read-only client of MinIO's S3 and admin APIs
-identities  MinIO's users and service accounts, and the access keys that they become
-policies    translates MinIO's policies into one policy for each bucket
+identities  reads MinIO's users, groups, policies and keys
+policies    restates MinIO's policies where CFS would read them differently
 buckets     creates the buckets, and gives them MinIO's settings
 objects     copies the versions of a bucket's objects
 removed     closes and deletes the copies of removed buckets

@@ -1,6 +1,6 @@
 """Creates the buckets of a MinIO in CFS, and gives them its settings and objects.
 
-As in MinIO, all objects of a bucket have one owner and no ACLs, so only its policy gives access.
+As in MinIO, all objects of a bucket have one owner and no ACLs, so only policies give access.
 
     user.s3.imported   an attribute of the bucket's directory: the id of the MinIO deployment
 
@@ -12,25 +12,27 @@ from __future__ import annotations
 import errno
 import json
 import stat
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import Any
 
 from cfs.core.api.meta import Attr
 from cfs.core.errors import CfsError, Refused, suppress_errno
+from cfs.fs.client.bucket_settings import PREFIX
 from cfs.fs.gateway.s3.api.lifecycle import read_rule
 from cfs.fs.gateway.s3.api.lock_operations import read_configuration
 from cfs.fs.gateway.s3.auth import grants, policy
 from cfs.fs.gateway.s3.auth.admitted import ENFORCED, Admitted
+from cfs.fs.gateway.s3.auth.namespace import Namespace
 from cfs.fs.gateway.s3.minio.identities import Deployment
 from cfs.fs.gateway.s3.minio.objects import Copier
 from cfs.fs.gateway.s3.minio.policies import bucket_policy
 from cfs.fs.gateway.s3.minio.source import Rejected
-from cfs.fs.gateway.s3.objects.buckets import is_bucket_name
+from cfs.fs.gateway.s3.objects.buckets import Buckets, Listed, is_bucket_name
 from cfs.fs.gateway.s3.objects.settings import (
-    XATTR_BYTES_MAX,
     BucketConfiguration,
     ExpiryRule,
+    check_size,
     write_setting,
 )
 from cfs.fs.gateway.s3.objects.tree import Principal, busy
@@ -40,6 +42,8 @@ from cfs.fs.gateway.s3.protocol.shapes import SHAPES, Shape
 from cfs.fs.gateway.s3.protocol.tagging import BUCKET_TAGS_MAX, read_tags
 
 MARK = b"user.s3.imported"
+_PRIVATE = {grants.XATTR, PREFIX + b"ownership"}
+"""The attributes with which a directory is open to the policies of users."""
 _NARROWING = {"Filter", "Prefix"}
 """The elements of a lifecycle rule that must be understood whole, or it would delete too much."""
 
@@ -51,14 +55,12 @@ class BucketImport:
         self,
         copier: Copier,
         deployment: Deployment,
-        uids: Mapping[str, int],
         root: int,
         owner: Principal,
     ) -> None:
         self._copier = copier
         self._files, self._source, self._tally = copier.files, copier.source, copier.tally
         self._deployment = deployment
-        self._uids = uids
         self._root = root
         self._owner = owner
 
@@ -76,6 +78,41 @@ class BucketImport:
             self._tally.fail(f"bucket {name}: {error}")
         else:
             self._tally.counts.buckets += 1
+
+    async def run_policy(self, name: str) -> None:
+        """Bring only the policy of a bucket up to date, if it has been imported."""
+        try:
+            for listed in await self._present([name]):
+                if await self._mark_of(listed) == self._deployment.id.encode():
+                    await self._write(await self._directory(name), await self._policy(name))
+                    self._tally.counts.buckets += 1
+        except CfsError as error:
+            self._tally.fail(f"bucket {name}: {error}")
+
+    async def report_strangers(self) -> None:
+        """Name the owner's other private buckets, if the imported policies apply to them."""
+        for listed in await self._present():
+            is_copy = await self._mark_of(listed) == self._deployment.id.encode()
+            if is_copy or listed.attr.uid != self._owner.uid:
+                continue
+            name = self._deployment.policy_for(listed.name)
+            if name and _PRIVATE.intersection(await self._files.listxattr(listed.ino)):
+                self._tally.report(
+                    "note",
+                    f"policy {name} also applies to bucket {listed.name}, which has the owner of "
+                    "the imported ones; to prevent that, give the bucket to another user",
+                )
+
+    async def has_other_deployments(self) -> bool:
+        """Return whether another MinIO has been imported into the same directory."""
+        marks = {await self._mark_of(listed) for listed in await self._present()}
+        return bool(marks - {None, self._deployment.id.encode()})
+
+    async def _present(self, names: Collection[str] = ()) -> list[Listed]:
+        return await Buckets(self._files).all(Namespace(root=self._root), names)
+
+    async def _mark_of(self, listed: Listed) -> bytes | None:
+        return await self._files.find_xattr(listed.ino, MARK)
 
     async def _directory(self, name: str) -> Admitted:
         files, owner, mark = self._files, self._owner, self._deployment.id.encode()
@@ -105,15 +142,15 @@ class BucketImport:
         return await self._copier.ask(self._source.setting, name, subresource)
 
     async def _policy(self, name: str) -> dict[str, Any]:
-        own = json.loads(await self._document(name, "policy") or "{}")
-        text = bucket_policy(name, own, self._deployment.identities, self._uids, self._tally.omit)
-        if len(json.dumps(text)) > XATTR_BYTES_MAX:
-            self._tally.fail(
-                f"bucket {name}: the rights of its users need a policy of over 64 KiB, so only its "
-                "owner has access; give the users fewer different policies in MinIO"
-            )
-            text = ""
-        return {"author": policy.signed(text, self._owner.uid) if text else None, "policy": text}
+        document = (await self._document(name, "policy")).decode(errors="replace")
+        try:
+            text, anonymous_only = bucket_policy(name, document, self._tally.omit)
+            check_size(json.dumps(text).encode())
+        except (S3Error, ValueError) as error:
+            self._tally.fail(f"bucket {name}: its policy is left out, because {error}")
+            return {"author": None, "policy": ""}
+        author = policy.signed(text, self._owner.uid, anonymous_only=anonymous_only)
+        return {"author": author if text else None, "policy": text}
 
     async def _settings(self, name: str) -> dict[str, Any]:
         settings: dict[str, Any] = {"tags": {}}

@@ -1,236 +1,211 @@
-"""Translates MinIO's policies into the one policy that a bucket has in CFS.
+"""Restates MinIO's policies where AWS, and so CFS, would read them differently.
 
-MinIO attaches policies to users and groups, and applies a bucket's own policy only to anonymous
-requests. Each statement is cut down to what concerns the bucket, and gets its principal by uid.
+MinIO takes some actions to include others, and a pattern such as `BUCKET/*` to include the bucket
+itself. The policy of a user or a key gets those actions and buckets added. A bucket's policy keeps
+its text, unless that would allow more than MinIO did.
 
-The result never allows more than MinIO did. An Allow that CFS cannot evaluate is left out, and such
-a Deny is applied without the part in question. Both are reported.
+An Allow that CFS cannot evaluate is left out, and such a Deny is applied without the part in
+question. Both are reported.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from cfs.core import levels
-from cfs.core.api.s3 import Access
-from cfs.fs.gateway.s3.auth import actions
+from cfs.core.api.s3_users import BUILT_IN
+from cfs.fs.gateway.s3.auth import actions, identity_policy, policy
 from cfs.fs.gateway.s3.auth.policy import ARN
-from cfs.fs.gateway.s3.auth.policy_checks import check_policy
-from cfs.fs.gateway.s3.auth.policy_variables import LANGUAGE, USER
-from cfs.fs.gateway.s3.minio.identities import Identity, Policy
+from cfs.fs.gateway.s3.auth.policy_checks import check_operands
+from cfs.fs.gateway.s3.auth.policy_variables import LANGUAGE, USER, fill
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.wildcards import matches
 
-_ALL = actions.ON_OBJECTS | actions.ON_BUCKETS
-_IMPLIED = (
-    *actions.OF_VERSION.items(),
-    ("GetObjectVersion", "GetObject"),
-    ("ListBucket", "ListBucketVersions"),
-)
-"""Pairs of actions, of which MinIO takes the first to include the second."""
-_NAME = re.compile(r"\$\{aws:user(name|id)\}")
-_ANONYMOUS = {"Null": {USER: "true"}}
+_ALL = sorted({*actions.ON_OBJECTS, *actions.ON_BUCKETS, actions.LIST_BUCKETS})
+_INCLUDED = (("GetObjectVersion", "GetObject"), ("ListBucket", "ListBucketVersions"))
+"""Pairs of actions, of which MinIO takes the first to include the second. `OF_VERSION` has more."""
+_USER_ID = re.compile(r'(?<=\$\{)aws:userid(?=\})|(?<=")aws:userid(?=":)')
+"""In MinIO, a user's id is its name."""
+_WHOLE_BUCKET = re.compile(rf"({ARN}[^/]+)/\**")
+_SIMPLE_BUCKET = re.compile(r"[^*?]*\**")
+"""Matches a pattern that covers no object outside the buckets that it covers."""
 Omit = Callable[[str], None]
-Condition = Mapping[str, Mapping[str, Any]]
+Document = Mapping[str, Any]
+Written = dict[str, Any]
 
 
-class Rule(NamedTuple):
-    """The part of a statement that concerns one bucket."""
+class BucketPolicy(NamedTuple):
+    """The policy of an imported bucket."""
 
-    allows: bool
-    actions: frozenset[str]
-    on_bucket: bool
-    keys: frozenset[str]
-    """The patterns of the objects' keys."""
-    condition: Condition
-
-    def statement(self, bucket: str) -> dict[str, Any] | None:
-        """Return the statement without its principal; None if it would apply to nothing."""
-        on_bucket = self.actions & actions.ON_BUCKETS if self.on_bucket else frozenset()
-        on_objects = self.actions & actions.ON_OBJECTS if self.keys else frozenset()
-        if not (on_bucket or on_objects):
-            return None
-        names = ["*"] if self.actions == _ALL else sorted(on_bucket | on_objects)
-        paths = [bucket] if on_bucket else []
-        paths += [f"{bucket}/{key}" for key in sorted(self.keys) if on_objects]
-        return {
-            "Effect": "Allow" if self.allows else "Deny",
-            "Action": [f"s3:{name}" for name in names],
-            "Resource": [ARN + path for path in paths],
-            **({"Condition": self.condition} if self.condition else {}),
-        }
+    text: str
+    anonymous_only: bool
+    """Whether it says something about users, to whom MinIO never applies a bucket's policy."""
 
 
-def bucket_policy(
-    bucket: str, own: Policy, identities: Iterable[Identity], uids: Mapping[str, int], omit: Omit
-) -> str:
-    """Return a bucket's policy, given its `own` in MinIO; "" if only its owner has access."""
-    rules = {"*": _anonymous_rules(bucket, own, omit)}
-    for identity in identities:
-        if not identity.is_root:
-            rules[str(uids[identity.access])] = _rules_of(bucket, identity, omit)
-    principals: defaultdict[tuple[bool, str], dict[str, None]] = defaultdict(dict)
-    for principal, rule in ((name, rule) for name, some in rules.items() for rule in some):
-        if (statement := rule.statement(bucket)) is not None:
-            principals[principal == "*", json.dumps(statement, sort_keys=True)][principal] = None
-    statements = [
-        {"Principal": {"AWS": sorted(names)}, **json.loads(text)}
-        for (_, text), names in sorted(principals.items())
-    ]
-    return _document(statements) if statements else ""
+def identity_document(document: Document, where: str, omit: Omit) -> str:
+    """Return the text of a named policy or a key's, with the rights that it gave in MinIO."""
+    statements = []
+    for written in _statements(json.loads(_USER_ID.sub(USER, json.dumps(document)))):
+        known = _with_known_actions(written)
+        if known and (kept := _evaluable(known, _identity_fault, where, omit)):
+            statements += _with_buckets(_with_actions(kept))
+    return _text({"Statement": statements})
 
 
-def _anonymous_rules(bucket: str, own: Policy, omit: Omit) -> list[Rule]:
-    statements = [one for one in _listed(own.get("Statement")) if _is_for_everybody(one)]
-    where = f"the policy of bucket {bucket}"
-    if len(statements) < len(_listed(own.get("Statement"))):
-        omit(f"{where}: statements for named principals, which MinIO does not apply either")
-    rules = list(_rules(bucket, {"Statement": statements}, "", where, omit))
-    if all(rule.allows for rule in rules):
-        return rules
-    # A Deny must not bind users, so an Allow must not serve them either.
-    return [
-        rule._replace(condition=_both(rule.condition, _ANONYMOUS) or rule.condition)
-        for rule in rules
-    ]
+def is_built_in(name: str, text: str) -> bool:
+    """Return whether a policy says about S3 exactly what the built-in one with its name does."""
+
+    def meaning(document: str) -> list[object]:
+        return [
+            {n: sorted(v) if isinstance(v, list) else v for n, v in one.items() if n != "Sid"}
+            for one in json.loads(document)["Statement"]
+            if _is_about_s3(one)
+        ]
+
+    return name in BUILT_IN and meaning(text) == meaning(BUILT_IN[name])
 
 
-def _is_for_everybody(statement: Mapping[str, Any]) -> bool:
-    principal = statement.get("Principal")
-    return "*" in _listed(principal.get("AWS") if isinstance(principal, dict) else principal)
-
-
-def _rules_of(bucket: str, identity: Identity, omit: Omit) -> list[Rule]:
-    def read(policy: Policy, where: str) -> Iterator[Rule]:
-        is_borrowed = identity.user != identity.access
-        return _rules(bucket, policy, identity.user, where, omit, is_borrowed=is_borrowed)
-
-    if identity.policies is None:
-        rules = [Rule(allows=True, actions=_ALL, on_bucket=True, keys=frozenset("*"), condition={})]
-    else:
-        named = identity.policies.items()
-        rules = [rule for name, policy in named for rule in read(policy, f"policy {name}")]
-    if identity.limit is None:
-        return rules
-    where = f"the policy of access key {identity.access}"
-    limits = list(read(identity.limit, where))
-    pairs = [(rule, limit) for rule in rules for limit in limits if rule.allows and limit.allows]
-    common = filter(None, (_intersection(rule, limit, where, omit) for rule, limit in pairs))
-    return [*common, *(rule for rule in (*rules, *limits) if not rule.allows)]
-
-
-def _rules(
-    bucket: str, policy: Policy, user: str, where: str, omit: Omit, *, is_borrowed: bool = False
-) -> Iterator[Rule]:
-    """Read a policy for a user. `is_borrowed` means that the key has another name in CFS."""
-    name = json.dumps(user)[1:-1] if is_borrowed else f"${{{USER}}}"  # so users share statements
-    policy = json.loads(_NAME.sub(lambda _: name, json.dumps(policy)))
-    for statement in _listed(policy.get("Statement")):
-        patterns = ["*"] if statement.get("NotResource") else _listed(statement.get("Resource"))
-        rests = {rest for pattern in patterns for rest in _rests(pattern, bucket, user)}
-        rule = Rule(
-            allows=statement.get("Effect") == "Allow",
-            actions=_actions(statement),
-            on_bucket=any(not rest.strip("*") for rest in rests),
-            keys=frozenset("*" if "*" in rests else rests - {""}),
-            condition=statement.get("Condition") or {},
-        )
-        if rule.statement(bucket) is None:
-            continue
-        fault = (
-            "NotResource is not supported" if statement.get("NotResource") else _fault(rule, bucket)
-        )
-        if is_borrowed and any(USER in map(str.lower, keys) for keys in rule.condition.values()):
-            fault = f"a condition on {USER} does not hold for the user's other keys"
-        if not fault:
-            yield rule
-        elif rule.allows:
-            omit(f"{where}: an Allow is left out, because {fault}")
-        else:
-            omit(f"{where}: a Deny applies more widely, because {fault}")
-            keys = frozenset(
-                key.partition("${")[0] + "*" if "${" in key else key for key in rule.keys
-            )
-            yield rule._replace(keys=keys, condition={})
-
-
-def _actions(statement: Mapping[str, Any]) -> frozenset[str]:
-    excepted = _listed(statement.get("NotAction"))
-    patterns = [pattern.lower() for pattern in excepted or _listed(statement.get("Action"))]
-    named = {name for name in _ALL if any(matches(one, f"s3:{name}".lower()) for one in patterns)}
-    named |= {implied for name, implied in _IMPLIED if name in named}
-    if excepted and statement.get("Effect") != "Allow":  # CFS checks a Deny for both of a pair
-        named -= {implied for name, implied in _IMPLIED if name not in named}
-    return frozenset(_ALL - named if excepted else named)
-
-
-def _rests(resource: str, bucket: str, user: str) -> Iterator[str]:
-    """Yield what a resource's pattern can still match after `BUCKET/`.
-
-    MinIO matches a request for the bucket itself as that for an empty key.
-    """
-    if resource != "*" and not resource.startswith(ARN):
-        return
-    name, slash, key = resource.removeprefix(ARN).partition("/")
-    pattern = _NAME.sub(lambda _: user, name) + slash + key
-    if pattern == bucket:
-        yield ""
-    for end in range(1, len(pattern) + 1):
-        if matches(pattern[:end], f"{bucket}/"):
-            yield pattern[end - 1 :] if pattern[end - 1] == "*" else pattern[end:]
-
-
-def _fault(rule: Rule, bucket: str) -> str:
-    """Return why the gateway would refuse a rule, or ""."""
-    text = _document([{"Principal": "*", **(rule.statement(bucket) or {})}])
-    try:
-        check_policy(text, bucket, Access(), by_root=True, level=levels.newest())
-    except S3Error as error:
-        return str(error)
-    return ""
-
-
-def _intersection(one: Rule, other: Rule, where: str, omit: Omit) -> Rule | None:
-    """Return a rule that allows what both allow, as far as one statement can express that."""
-    common = one.actions & other.actions
-    condition = _both(one.condition, other.condition)
-    keys = {_narrower(first, second) for first in one.keys for second in other.keys}
-    if common and (condition is None or (None in keys and common & actions.ON_OBJECTS)):
-        omit(f"{where}: an Allow is left out where it only partly overlaps with one of its user")
-    if condition is None:
-        return None
-    on_bucket = one.on_bucket and other.on_bucket
-    return one._replace(
-        actions=common, on_bucket=on_bucket, keys=frozenset(filter(None, keys)), condition=condition
+def opens(text: str, bucket: str) -> bool:
+    """Return whether an identity's policy may allow something in a bucket."""
+    return any(
+        "NotResource" in one
+        or any(matches(_bucket_in(pattern), bucket) for pattern in _listed(one.get("Resource")))
+        for one in json.loads(text)["Statement"]
+        if one["Effect"] == "Allow" and _is_about_s3(one)
     )
 
 
-def _narrower(first: str, second: str) -> str | None:
-    """Return the pattern of the keys that match both; "" if none does, None if there is none."""
-    for wide, narrow in ((first, second), (second, first)):
-        if wide == narrow or (matches(wide, narrow) and not ("?" in wide and "*" in narrow)):
-            return narrow
-    starts = sorted(re.split(r"[*?]", pattern)[0] for pattern in (first, second))
-    return None if starts[1].startswith(starts[0]) and not {first, second} & {*starts} else ""
+def bucket_policy(bucket: str, text: str, omit: Omit) -> BucketPolicy:
+    """Return a bucket's policy, given its text in MinIO, which is empty if it has none."""
+    document, where = json.loads(text or "{}"), f"the policy of bucket {bucket}"
+
+    def fault(written: Written) -> None:
+        check_operands(policy.parse_policy(_text({"Statement": [written]}), bucket)[0])
+
+    original, statements = list(_statements(document)), []
+    for written in original:
+        if (kept := _evaluable(written, fault, where, omit)) is None:
+            continue
+        restated = _with_buckets(kept)
+        if _restricts(kept, "Resource"):
+            statements += restated
+        else:
+            statements.append(kept)
+            if restated != [kept]:
+                omit(f"{where}: an Allow for {bucket}/* does not cover the bucket itself in CFS")
+    if statements != original:
+        text = _text({**document, "Statement": statements})
+    if not statements:
+        return BucketPolicy("", anonymous_only=False)
+    parsed = policy.parse_policy(text, bucket)
+    return BucketPolicy(text, any(not one.allows or one.principals != ("*",) for one in parsed))
 
 
-def _both(one: Condition, other: Condition) -> Condition | None:
-    """Return a condition that holds if both do; None if they test the same key differently."""
-    merged = {operator: dict(keys) for operator, keys in one.items()}
-    for operator, keys in other.items():
-        for key, value in keys.items():
-            if merged.setdefault(operator, {}).setdefault(key, value) != value:
-                return None
-    return merged
+def _evaluable(
+    written: Written, check: Callable[[Written], None], where: str, omit: Omit
+) -> Written | None:
+    """Return a statement, or a stricter one that `check` accepts; None is the strictest Allow."""
+    try:
+        check(written)
+    except S3Error as error:
+        fault = str(error)
+    else:
+        return written
+    kept = {name: value for name, value in written.items() if name != "NotResource"}
+    resources = _listed(written.get("Resource"))
+    if written.get("Effect") == "Allow":
+        kept["Resource"] = [one for one in resources if fill(one, "user") is not None]
+        if kept["Resource"] not in ([], resources):
+            omit(f"{where}: an Allow is left out for a resource, because {fault}")
+            return _evaluable(kept, check, where, omit)
+        omit(f"{where}: an Allow is left out, because {fault}")
+        return None
+    omit(f"{where}: a Deny applies more widely, because {fault}")
+    wider = [one if fill(one, "user") else one.partition("${")[0] + "*" for one in resources]
+    kept.pop("Condition", None)
+    return kept | {"Resource": wider or [f"{ARN}*"]}
+
+
+def _identity_fault(written: Written) -> None:
+    identity_policy.check(_text({"Statement": [written]}), knows_all_actions=False)
+
+
+def _with_known_actions(written: Written) -> Written | None:
+    """Return a statement with one list of actions that CFS knows; None if none is left."""
+    rest = {name: value for name, value in written.items() if name not in {"Action", "NotAction"}}
+    named, excepted = (
+        [one for one in _listed(written.get(field)) if identity_policy.is_known(one)]
+        for field in ("Action", "NotAction")
+    )
+    if "Action" not in written:
+        return rest | ({"NotAction": excepted} if excepted else {"Action": ["s3:*"]})
+    if excepted:  # older releases of MinIO take both lists in one statement
+        excepted = _with_actions(rest | {"NotAction": excepted})["NotAction"]
+        named = [f"s3:{one}" for one in _ALL if _names(named, one) and not _names(excepted, one)]
+    return rest | {"Action": named} if named else None
+
+
+def _with_actions(written: Written) -> Written:
+    """Add the actions that MinIO takes those of a statement to include."""
+    field = "Action" if "Action" in written else "NotAction"
+    names = list(_listed(written[field]))
+    # The gateway itself applies a Deny of an action to all versions.
+    is_denial = written["Effect"] == "Deny" and field == "Action"
+    for named, included in (*_INCLUDED, *(() if is_denial else actions.OF_VERSION.items())):
+        if _names(names, named) and not _names(names, included):
+            names.append(f"s3:{included}")
+    return written | {field: names}
+
+
+def _with_buckets(written: Written) -> list[Written]:
+    """Add the buckets that MinIO takes the resources of a statement to include."""
+    field = "Resource" if "Resource" in written else "NotResource"
+    patterns, excepts = _listed(written.get(field)), "NotAction" in written
+    names = _listed(written["NotAction" if excepts else "Action"])
+    on_buckets = [
+        f"s3:{one}" for one in sorted(actions.ON_BUCKETS) if _names(names, one) != excepts
+    ]
+    whole = (found[1] for pattern in patterns if (found := _WHOLE_BUCKET.fullmatch(pattern)))
+    buckets = [one for one in dict.fromkeys(whole) if one not in patterns]
+    if not (on_buckets and buckets):
+        return [written]
+    is_simple = all(map(_SIMPLE_BUCKET.fullmatch, buckets))
+    if is_simple or (field == "NotResource" and _restricts(written, "Resource")):
+        return [written | {field: [*patterns, *buckets]}]
+    if field == "NotResource":
+        return [written]
+    rest = {name: written[name] for name in ("Effect", "Principal", "Condition") if name in written}
+    return [written, rest | {"Action": on_buckets, "Resource": buckets}]
+
+
+def _restricts(written: Written, field: str) -> bool:
+    """Return whether a longer list in a field, or in its negation, would allow less."""
+    return bool(written["Effect"] == "Deny") == (field in written)
+
+
+def _names(patterns: list[str], action: str) -> bool:
+    return any(matches(pattern.lower(), f"s3:{action}".lower()) for pattern in patterns)
+
+
+def _is_about_s3(written: Written) -> bool:
+    return "NotAction" in written or any(map(identity_policy.is_action, written["Action"]))
+
+
+def _bucket_in(resource: str) -> str:
+    return re.sub(r"\$\{.*?\}", "*", resource.removeprefix(ARN)).partition("/")[0]
+
+
+def _statements(document: Document) -> Iterator[Written]:
+    """Yield a policy's statements without the empty elements that MinIO writes."""
+    for written in _listed(document.get("Statement")):
+        yield {name: value for name, value in written.items() if value}
 
 
 def _listed(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [] if value is None else [value]
 
 
-def _document(statements: list[dict[str, Any]]) -> str:
-    return json.dumps({"Version": LANGUAGE, "Statement": statements}, separators=(",", ":"))
+def _text(document: Document) -> str:
+    return json.dumps({"Version": LANGUAGE, **document}, separators=(",", ":"), ensure_ascii=False)

@@ -19,7 +19,7 @@ from cfs.fs.gateway.s3.objects.settings import write_setting
 from cfs.fs.gateway.s3.objects.tree import GATEWAY
 
 _CLOSED: dict[str, object] = {"author": None, "policy": "", "expiry": []}
-"""The settings of a copy that no policy opens and no rule empties."""
+"""The settings of a copy that is not public and that no rule empties."""
 
 
 class RemovedBuckets:

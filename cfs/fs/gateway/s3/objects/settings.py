@@ -81,6 +81,8 @@ class PolicyAuthor(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     sha256: str
     for_owner: bool = False
     """Whether an S3 user has acted for the bucket's owner, who then needs no key (level 13)."""
+    anonymous_only: bool = False
+    """Whether the policy applies only to anonymous requests, as it did in MinIO (level 13)."""
 
 
 class PublicAccessBlock(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -1,4 +1,4 @@
-"""The import from MinIO: the translation of policies, and passes over a source that misbehaves.
+"""The import from MinIO: passes over a source that misbehaves.
 
 `tests/system/test_minio_move.py` compares the result with a real MinIO.
 """
@@ -15,16 +15,12 @@ import pytest
 import trio
 
 from cfs.core.api.annex import ANNEX
-from cfs.core.api.s3 import Access
 from cfs.core.errors import Refused, Unavailable
 from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
-from cfs.fs.gateway.s3.auth import policy
-from cfs.fs.gateway.s3.auth.policy_checks import check_policy
 from cfs.fs.gateway.s3.minio import objects, source
 from cfs.fs.gateway.s3.minio.buckets import BucketImport
-from cfs.fs.gateway.s3.minio.identities import UIDS, Deployment, Identity, assign_uids
-from cfs.fs.gateway.s3.minio.policies import bucket_policy
+from cfs.fs.gateway.s3.minio.identities import Deployment
 from cfs.fs.gateway.s3.minio.removed import RemovedBuckets
 from cfs.fs.gateway.s3.minio.source import Rejected, Source, Version, VersionPage
 from cfs.fs.gateway.s3.minio.tally import Tally
@@ -33,77 +29,7 @@ from cfs.fs.gateway.s3.objects.tree import GATEWAY
 from cfs.net.system import SystemClock, SystemEntropy, TrioThreads
 from tests.unit.fs.gateway.s3.mounted import Mount
 from tests.unit.fs.gateway.s3.served import NUMBERS, ROOT, http_request
-
-TAGGED = {"StringEquals": {"s3:ExistingObjectTag/public": "yes"}}
-
-
-def rule(effect, actions, *resources, **more):
-    arns = [policy.ARN + resource for resource in resources]
-    named = {"Action": [f"s3:{action}" for action in actions.split()]} if actions else {}
-    return {"Effect": effect, "Resource": arns, **named, **more}
-
-
-ALL = rule("Allow", "*", "*")
-
-
-@pytest.mark.parametrize(
-    ("own", "limit", "allowed", "is_reported"),
-    [
-        ([ALL], None, "list get:ann/x get:x put:ann/x put:x", False),
-        ([rule("Allow", "*", "other", "other/*", "photos2/*")], None, "", False),
-        ([rule("Allow", "Get* List*", "ph?tos/*")], None, "list get:ann/x get:x", False),
-        ([rule("Allow", "*", "photos")], None, "list", False),
-        ([rule("Allow", "GetObject", "*/${aws:username}/*")], None, "get:ann/x", False),
-        ([rule("Allow", "*", "${aws:username}/*")], None, "", False),
-        ([rule("Allow", "", "*", NotAction="s3:Put*")], None, "list get:ann/x get:x", False),
-        ([ALL, rule("Deny", "", "*", NotAction="s3:PutObject")], None, "put:ann/x put:x", False),
-        ([rule("Allow", "*", "*", Condition=TAGGED)], None, "", True),
-        (
-            [ALL, rule("Deny", "*Object", "photos/x", Condition=TAGGED)],
-            None,
-            "list get:ann/x put:ann/x",
-            True,
-        ),
-        ([ALL, rule("Deny", "*", NotResource=policy.ARN + "photos/x")], None, "", True),
-        ([ALL], [], "", False),
-        ([ALL], [rule("Allow", "PutObject", "photos/${aws:username}/*")], "put:ann/x", False),
-        ([rule("Allow", "GetObject", "photos/a*")], [ALL], "get:ann/x", False),
-        ([rule("Allow", "*", "photos/a*")], [rule("Allow", "*", "photos/x*")], "", False),
-        ([rule("Allow", "*", "photos/a*")], [rule("Allow", "*", "photos/*x")], "", True),
-        ([ALL, rule("Deny", "PutObject", "*")], [ALL], "list get:ann/x get:x", False),
-    ],
-)
-def test_a_translated_policy_allows_no_more_than_minio(own, limit, allowed, is_reported):
-    access = "ann" if limit is None else "ann-laptop"
-    limited = None if limit is None else {"Statement": limit}
-    identity, omitted = Identity(access, "", "ann", {"p": {"Statement": own}}, limited), []
-    text = bucket_policy("photos", {}, [identity], {access: 7}, omitted.append)
-    text = text or json.dumps({"Statement": []})
-    check_policy(text, "photos", Access(), by_root=False, level=9)
-    requests = {"list": ("ListBucket", b"")} | {
-        f"{verb}:{key}": (f"{verb.title()}Object", key.encode())
-        for verb in ("get", "put")
-        for key in ("ann/x", "x")
-    }
-
-    def allows(uid, action, key):
-        verdict = policy.evaluate(text, "photos", key, action, {uid}, {"aws:username": access}.get)
-        return verdict > policy.Verdict.SILENT
-
-    assert " ".join(name for name, asked in requests.items() if allows("7", *asked)) == allowed
-    assert not any(allows("8", *asked) for asked in requests.values())
-    assert bool(omitted) == is_reported
-
-
-def test_users_share_statements_and_keep_their_uids():
-    home = {"p": {"Statement": [rule("Allow", "*", "home/${aws:username}/*")]}}
-    users = [Identity(f"user{number}", "", f"user{number}", home) for number in range(300)]
-    first = assign_uids(users, {})
-    uids = assign_uids(users, {"stranger": first["user0"], "user1": UIDS[5], "user2": 1000})
-    assert len({uid for uid in uids.values() if uid in UIDS}) == 300
-    assert (uids["user1"], uids["user3"]) == (UIDS[5], first["user3"])
-    assert first["user0"] not in uids.values()
-    assert len(json.loads(bucket_policy("home", {}, users, uids, pytest.fail))["Statement"]) == 1
+from tests.unit.fs.gateway.s3.temporary import allow
 
 
 class FakeSource:
@@ -174,7 +100,7 @@ def moved(served, monkeypatch):
             if removed is not None:
                 await removed(RemovedBuckets(copier, bucket, ROOT_INO))
                 return
-            await BucketImport(copier, Deployment(bucket, []), {}, ROOT_INO, GATEWAY).run(bucket)
+            await BucketImport(copier, Deployment(bucket), ROOT_INO, GATEWAY).run(bucket)
 
         served.do(one_pass)
         return tally.counts, messages
@@ -250,7 +176,7 @@ def test_the_copy_of_a_removed_bucket_is_closed_and_deleted_only_by_name(moved, 
     minio, name = moved.minio, moved.bucket
     for key, data in ((b"d/a", b"a1"), (b"d/a", b"a2"), (b"d//b", b"b"), (b"d//b", None)):
         minio.add(key, data)
-    public = rule("Allow", "GetObject", f"{name}/*", Principal={"AWS": ["*"]})
+    public = allow("s3:GetObject", f"{name}/*", Principal={"AWS": ["*"]})
     minio.documents["policy"] = json.dumps({"Statement": [public]}).encode()
     moved.run()
 
@@ -310,7 +236,8 @@ def test_a_pass_removes_the_temporary_files_of_an_interrupted_one(moved, served)
         return {entry.name for entry in entries}.union(*below)
 
     killed = mock.AsyncMock(side_effect=Refused("killed"))
-    with mock.patch.multiple(Files, rename=rename_some, unlink=killed, rmdir=killed):
+    in_steps = mock.patch.object(type(files.whole_files), "available", new=False)
+    with in_steps, mock.patch.multiple(Files, rename=rename_some, unlink=killed, rmdir=killed):
         moved.run()
     top = Mount(served, moved.bucket).stat().ino
     assert sum(name.startswith(UNFINISHED) for name in served.do(names, top)) == 3

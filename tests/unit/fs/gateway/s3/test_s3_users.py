@@ -252,7 +252,7 @@ def test_keys_and_sessions_end_with_their_user_and_their_lifetime(sts):
     assert may(session.get_object, bucket, "f")
 
 
-def test_a_disabled_group_and_another_volumes_policy_give_nothing(sts):
+def test_a_disabled_group_suspends_its_members_and_another_volumes_gives_nothing(sts):
     bucket, member = sts.bucket("f"), replace(EVE, groups=("staff",))
     staff = Group(name="staff", policies=("readonly",))
     for groups, expected in (
@@ -262,6 +262,8 @@ def test_a_disabled_group_and_another_volumes_policy_give_nothing(sts):
     ):
         give(sts, user=member, groups=groups)
         assert may(sts.eve.get_object, bucket, "f") == expected
+    give(sts, allow("s3:*"), user=member, groups=(replace(staff, enabled=False),))
+    assert not may(sts.eve.get_object, bucket, "f")
 
 
 def test_a_stored_policy_that_cannot_be_read_refuses_everything(sts):
