@@ -253,10 +253,15 @@ def test_signing_out_ends_both_sessions_and_the_next_sign_in_asks_again(
         page = stack.enter_context(tab(browser, api.url))
         page.route(f"{provider.url}/**", at_provider)
         session = sign_in()
-        session.get(route)
+        file = {"bucket": f"left{gives[0]}", "path": "a"}
+        api.post("/buckets", name=file["bucket"], user="2002")
+        session.put("/objects/content", b"shared", **file)
+        link = session.post("/objects/link", **file)["path"]
+        assert Api(api.url).send("GET", link)[0] == 200
         with page.expect_event("load"):
             page.get_by_role("button", name="Sign out").click()
         session.get(route, expect=401)
+        assert Api(api.url).send("GET", link)[0] == 403
         sign_in()
         page.evaluate("sessionStorage.clear()")  # as if the tab had been closed
         page.reload()
