@@ -8,8 +8,9 @@ time of a CFS cluster's own processes depends less on what else runs.
 from __future__ import annotations
 
 import os
-import time
 from pathlib import Path
+
+from bench.usage import own_cpu_s
 
 
 class CpuMeter:
@@ -34,10 +35,5 @@ class CpuMeter:
             main_thread = Path(f"/proc/{self._pid}/task/{self._pid}/schedstat")
             seconds["loop"] = int(main_thread.read_text().split()[0]) / 1e9
         if self._nodes:
-            seconds["cluster"] = sum(time.clock_gettime(_cpu_clock(pid)) for pid in self._nodes)
+            seconds["cluster"] = sum(map(own_cpu_s, self._nodes))
         return seconds
-
-
-def _cpu_clock(pid):
-    """Return the id of a process's CPU-time clock, as clock_getcpuclockid(3) does on Linux."""
-    return ~pid << 3 | 2

@@ -256,7 +256,10 @@ class Checkout(Cfs):
 
 
 def built(commit, state):
-    """Return a directory with a commit's modules and its engine, which is compiled only once."""
+    """Return a directory with a commit's modules and its engine, which is compiled only once.
+
+    A commit whose engine has the same source as this checkout's uses the installed one.
+    """
     git = "git", "-C", Path(__file__).parents[1]
     name = run(*git, "rev-parse", "--short=8", "--verify", f"{commit}^0", check=False).strip()
     if not name:
@@ -264,10 +267,12 @@ def built(commit, state):
     tree = state.absolute() / "bench" / name
     if (tree / "cfs_engine").exists():
         return tree
-    print(f"building {commit} in {tree}", file=sys.stderr, flush=True)
     tree.mkdir(parents=True, exist_ok=True)
     if not (tree / "cfs").exists():
         earlier(name, tree)
+    if not run(*git, "diff", "--name-only", name, "--", "engine"):
+        return tree
+    print(f"building {commit} in {tree}", file=sys.stderr, flush=True)
     run(*git, "archive", "--output", tree / "engine.tar", name, "engine")
     run("tar", "--extract", "--directory", tree, "--file", tree / "engine.tar")
     target = f"PIP_TARGET={tree}", "PIP_IGNORE_INSTALLED=1"

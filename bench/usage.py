@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
 from pathlib import Path
 
 
@@ -12,14 +13,28 @@ def cpu_s(pid):
     return sum(map(int, _stat(pid)[11:15])) / os.sysconf("SC_CLK_TCK")
 
 
+def own_cpu_s(pid):
+    """Return the CPU time of a process's threads, which is not rounded to ticks as `cpu_s` is."""
+    return time.clock_gettime(~pid << 3 | 2)  # the clock id of clock_getcpuclockid(3) on Linux
+
+
+def family_cpu_s(pids):
+    """Return the CPU time of processes and all their descendants, including those that ended."""
+    stats = dict(_stats())
+    family, generation = set(), set(pids)
+    while generation:
+        family |= generation
+        generation = {pid for pid, stat in stats.items() if int(stat[1]) in generation} - family
+    seconds = 0.0
+    for pid in family:
+        with contextlib.suppress(OSError, KeyError):
+            seconds += own_cpu_s(pid) + sum(map(int, stats[pid][13:15])) / os.sysconf("SC_CLK_TCK")
+    return seconds
+
+
 def children(pid):
     """Return the pids of the processes that a process has started and not yet waited for."""
-    found = []
-    for name in filter(str.isdigit, os.listdir("/proc")):  # noqa: PTH208 - called often
-        with contextlib.suppress(OSError):
-            if int(_stat(name)[1]) == pid:
-                found.append(int(name))
-    return found
+    return [child for child, stat in _stats() if int(stat[1]) == pid]
 
 
 def machine_cpu_s():
@@ -45,6 +60,12 @@ def written_bytes(pid):
     """
     fields = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
     return int(fields["wchar"])
+
+
+def _stats():
+    for name in filter(str.isdigit, os.listdir("/proc")):  # noqa: PTH208 - called often
+        with contextlib.suppress(OSError):
+            yield int(name), _stat(name)
 
 
 def _stat(pid):

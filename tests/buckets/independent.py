@@ -19,6 +19,7 @@ from tests.buckets.service import Service
 
 WEED = Path(sys.executable).with_name("weed")
 MINIO = WEED.with_name("minio")
+MINIO_OFFLINE = {"MINIO_BROWSER": "off", "MINIO_UPDATE": "off", "MINIO_CALLHOME_ENABLE": "off"}
 START_S = 180
 
 
@@ -28,31 +29,12 @@ def seaweedfs(directory: Path) -> Iterator[Service]:
     if not WEED.exists():
         pytest.skip("SeaweedFS is missing: run make seaweedfs")
     directory.mkdir(parents=True)
-    ports = _free_ports()
+    ports = seaweedfs_ports()
     service = Service(f"http://127.0.0.1:{ports['s3.port']}")
     key = {"accessKey": service.key_id, "secretKey": service.secret}
     user = {"name": "test", "credentials": [key], "actions": ["Admin", "Read", "Write", "List"]}
     (directory / "s3.json").write_text(json.dumps({"identities": [user]}))
-    command = [
-        WEED,
-        "-logtostderr",
-        "server",
-        "-dir=.",
-        "-ip=127.0.0.1",
-        "-ip.bind=127.0.0.1",
-        "-master.telemetry=false",
-        "-master.telemetry.url=",
-        "-master.peers=none",
-        "-master.volumeSizeLimitMB=1024",
-        "-volume.max=64",
-        "-s3",
-        "-s3.config=s3.json",
-        "-s3.port.iceberg=0",
-        "-filer.localSocket=filer.sock",
-        "-s3.localSocket=s3.sock",
-        *(f"-{name}={port}" for name, port in ports.items()),
-    ]
-    with _running(command, directory, service):
+    with _running(seaweedfs_command(ports), directory, service):
         yield service
 
 
@@ -70,8 +52,7 @@ def minio(directory: Path, **variables: str) -> Iterator[Service]:
         service,
         MINIO_ROOT_USER=service.key_id,
         MINIO_ROOT_PASSWORD=service.secret,
-        MINIO_BROWSER="off",
-        MINIO_UPDATE="off",
+        **MINIO_OFFLINE,
         **variables,
     ):
         yield service
@@ -93,7 +74,30 @@ def _running(command: list, directory: Path, service: Service, **variables: str)
             process.kill()
 
 
-def _free_ports() -> dict[str, int]:
+def seaweedfs_command(ports: dict[str, int]) -> list:
+    """Return the command for a server in the working directory, with the users of `s3.json`."""
+    return [
+        WEED,
+        "-logtostderr",
+        "server",
+        "-dir=.",
+        "-ip=127.0.0.1",
+        "-ip.bind=127.0.0.1",
+        "-master.telemetry=false",
+        "-master.telemetry.url=",
+        "-master.peers=none",
+        "-master.volumeSizeLimitMB=1024",
+        "-volume.max=64",
+        "-s3",
+        "-s3.config=s3.json",
+        "-s3.port.iceberg=0",
+        "-filer.localSocket=filer.sock",
+        "-s3.localSocket=s3.sock",
+        *(f"-{name}={port}" for name, port in ports.items()),
+    ]
+
+
+def seaweedfs_ports() -> dict[str, int]:
     servers = ("master", "volume", "filer", "s3")
     return {f"{server}.{port}": free_port() for server in servers for port in ("port", "port.grpc")}
 
