@@ -16,7 +16,7 @@ SECONDS_EACH ?= 60
 # Else each pytest spends seven seconds on compiling what the one before it compiled.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: up down sites runtime setup packages test test-packages check bench bench-sharing bench-network bench-sites acceptance guests crash chaos soak clean man offers lock
+.PHONY: up down sites runtime setup packages test test-packages check bench bench-s3 bench-sharing bench-network bench-sites acceptance guests crash chaos soak clean man offers lock
 
 # Everything that a running cluster needs. The engine compiles while pip downloads.
 runtime: packages
@@ -157,6 +157,10 @@ bench: setup
 bench-sharing: setup
 	$(BIN)/python -m bench.sharing --state $(STATE) --mounts 2 $(BENCH_OPTIONS)
 	$(BIN)/python -m bench.sharing --state $(STATE) --mounts 8 --systems cfs $(BENCH_OPTIONS)
+
+# S3 beside the last release and three other servers.
+bench-s3: minio seaweedfs garage
+	$(BIN)/python -m bench.s3 --state $(STATE) --systems cfs,release,minio,seaweedfs,garage $(BENCH_OPTIONS)
 
 # The rows of `make bench` with 1 ms between all machines.
 bench-network: setup

@@ -7,7 +7,7 @@ VERSION :=
 ARCHITECTURES :=
 release release-tools: ARCHITECTURES := amd64 arm64
 
-.PHONY: dist-tools release-tools actionlint seaweedfs minio firefox sso keycloak suites old-glibc dist lintian accepted release publish download verify ci mutants
+.PHONY: dist-tools release-tools actionlint seaweedfs minio garage firefox sso keycloak suites old-glibc dist lintian accepted release publish download verify ci mutants
 
 dist-tools: setup docs
 	@sh packaging/packages.sh dist
@@ -29,6 +29,10 @@ seaweedfs: setup
 minio: setup
 	@sh packaging/conda-tool.sh minio 2025.01.20.14.49.07 minio-server
 	@sh packaging/conda-tool.sh mc 2025.08.13.08.35.41 minio-client
+
+# Only `make bench-s3` uses this S3 server.
+garage: setup
+	@sh packaging/conda-tool.sh garage 2.2.0
 
 # The second browser of the console's tests.
 firefox: setup
