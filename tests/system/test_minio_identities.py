@@ -290,6 +290,7 @@ def test_the_identities_and_bucket_policies_are_those_of_minio(move):
     assert json.loads(cfs("s3", "policy", "show", "uploads", *move.admin).stdout) == json.loads(
         document(POLICIES["uploads"])
     )
+    assert "-secret" not in cfs("admin", "audit", "--json", *move.admin).stdout
     assert "download" in move.mc("anonymous get new/open")
     assert move.roots[1].get_bucket_policy(Bucket="site")["Policy"].count("Effect") == len(SITE)
     with pytest.raises(ClientError, match="NoSuchBucketPolicy"):

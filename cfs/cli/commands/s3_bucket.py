@@ -33,9 +33,9 @@ from cfs.cli.propagation import wait_for_gateways
 from cfs.core.api import admin
 from cfs.core.api.volumes import DEFAULT_NAME, split_path
 from cfs.fs.display.escaping import escape_controls, one_line
+from cfs.fs.local_s3.users import bucket_owner
 from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.quantity import parse_count, parse_size
-from cfs.fs.node.s3_identity import identity_of
 from cfs.fs.node.saved_text import encoding_of
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ def create(
     Use this for users who cannot create directories in the root of their volume. The bucket is the
     directory /NAME there, and `cfs s3 defaults` determines whether it is private.
     """
-    owner = identity_of(user, group)
+    owner = bucket_owner(user, group)
     _manage(directory, volume, lambda buckets: buckets.create(name, owner))
     message = f"bucket {one_line(name)} belongs to {one_line(owner['user'])}"
     report("created", message, as_json=as_json, name=name, **owner)

@@ -8,7 +8,7 @@ from typing import Any
 from cfs.core.api import admin
 from cfs.core.errors import Malformed
 from cfs.fs.node.configuration import ConfigurationError
-from cfs.fs.node.s3_identity import identity_of
+from cfs.fs.node.s3_identity import Identity, identity_of
 
 
 def new_user(
@@ -26,6 +26,18 @@ def new_user(
         groups=tuple(groups),
         policies=tuple(policies),
     )
+
+
+def bucket_owner(user: str, group: str) -> Identity:
+    """Look up the local user for a new bucket. Blocks."""
+    try:
+        return identity_of(user, group)
+    except ConfigurationError as error:
+        if group or user.isdecimal():
+            raise
+        raise ConfigurationError(
+            f"{error}. An S3 user owns no bucket: create it for root, and attach a policy"
+        ) from None
 
 
 def key_holder(user: str, group: str, listed: admin.S3Users) -> dict[str, Any]:

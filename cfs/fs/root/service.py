@@ -50,7 +50,7 @@ from cfs.core.root.records import TokenRecord
 from cfs.core.root.settings import read_settings
 from cfs.fs.membership.map_delta import MapHistory
 from cfs.fs.membership.view import ClusterView
-from cfs.fs.root.access.disclosure import disclosed
+from cfs.fs.root.access.disclosure import disclosed, within_level
 from cfs.fs.root.access.gateways import REGISTRY
 from cfs.fs.root.access.nfs import EXPORTS
 from cfs.fs.root.access.s3 import read_access
@@ -213,7 +213,7 @@ class RootService:
         wants_nfs = request.nfs and NFS_KEY.is_held_by(context.peer.role, scope)
         reply = root.GetVolumeKeysReply(
             keys=keys,
-            access=access,
+            access=access and within_level(access, self._replica.require().level),
             cuts=cuts,
             all_volumes=scope.volume == ALL_VOLUMES,
             nfs=EXPORTS.read(self._vault, state) if wants_nfs else None,

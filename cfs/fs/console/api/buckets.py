@@ -21,7 +21,8 @@ from cfs.fs.console.api.files import InVolume, Search, require_primary
 from cfs.fs.console.routing import BucketName, Call, Name, Routes, options, shell
 from cfs.fs.gateway.s3.auth.access import PROPAGATION_S
 from cfs.fs.local_s3.buckets import BucketAdmin, BucketChange, BucketDescription, volume_number
-from cfs.fs.node.s3_identity import Identity, identity_of
+from cfs.fs.local_s3.users import bucket_owner
+from cfs.fs.node.s3_identity import Identity
 
 routes = Routes()
 PAGE = 100
@@ -188,7 +189,7 @@ async def propagate(call: Call) -> None:
 
 
 async def _identity(request: NewBucket) -> Identity:
-    return await trio.to_thread.run_sync(identity_of, request.user, request.group)
+    return await trio.to_thread.run_sync(bucket_owner, request.user, request.group)
 
 
 def volume_of(request: InVolume) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from cfs.core import levels
 from cfs.core.api.gateways import Exports
 from cfs.core.api.oidc import Oidc
 from cfs.core.api.root import GetVolumeKeysReply
@@ -31,6 +32,18 @@ def disclosed(reply: GetVolumeKeysReply, role: str, scope: Scope) -> GetVolumeKe
         access=reply.access and _default_access(reply.access),
         nfs=reply.nfs and _default_exports(reply.nfs),
     )
+
+
+def within_level(access: Access, level: int) -> Access:
+    """Return the S3 table without the entries that software of a feature level would misread.
+
+    A metadata restore can combine an earlier level with the newest table. An older gateway would
+    then ignore the limits of keys, so those keys stay unusable until the level is raised again.
+    """
+    if level >= levels.S3_USERS:
+        return access
+    keys = tuple(key for key in access.keys if levels.needed(key) < levels.S3_USERS)
+    return replace(access, keys=keys, users=(), groups=(), policies=())
 
 
 def dependents(vault: Vault, state: Reader, volume: int) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Iterable
 
 import msgspec
@@ -42,15 +43,15 @@ def check_name(name: str, kind: str) -> None:
         raise Malformed(f"{name!r} cannot name a {kind}: use 1 to 128 printable characters")
 
 
-def packed(document: str) -> str:
+def packed(document: str, title: str = "the policy") -> str:
     """Return a policy without whitespace. Raises Malformed."""
     try:
         text = msgspec.json.format(document, indent=-1)
     except (msgspec.DecodeError, RecursionError, UnicodeError):
-        raise Malformed("the policy is not JSON; correct it") from None
+        raise Malformed(f"{title} is not JSON; correct it") from None
     if (size := len(text.encode())) > POLICY_BYTES_MAX:
         raise Malformed(
-            f"the policy has {size} bytes without whitespace, and the limit is {POLICY_BYTES_MAX}; "
+            f"{title} has {size} bytes without whitespace, and the limit is {POLICY_BYTES_MAX}; "
             "split it into several named policies"
         )
     return text
@@ -102,6 +103,34 @@ def check_new_user(user: User, keys: Iterable[Key], users: Iterable[User]) -> No
                 f"{user.name} already stands for uid {key.uid}, through the access key "
                 f"{key.access}; choose another name, or remove that key"
             )
+
+
+class Claims:
+    """Checks many new keys and users, each only against those that share a name or its uid."""
+
+    def __init__(self, entries: Iterable[Key | User]) -> None:
+        self._by_word: defaultdict[str | int, list[Key | User]] = defaultdict(list)
+        for entry in entries:
+            self._remember(entry)
+
+    def add(self, entry: Key | User) -> None:
+        """Add an entry. Raises as `check_new_key` and `check_new_user` do."""
+        near = [other for word in _words(entry) for other in self._by_word[word]]
+        keys = [other for other in near if isinstance(other, Key)]
+        users = [other for other in near if isinstance(other, User)]
+        if isinstance(entry, Key):
+            check_new_key(entry, keys, users)
+        else:
+            check_new_user(entry, keys, users)
+        self._remember(entry)
+
+    def _remember(self, entry: Key | User) -> None:
+        for word in _words(entry):
+            self._by_word[word].append(entry)
+
+
+def _words(entry: Key | User) -> tuple[str | int, ...]:
+    return (entry.access, entry.user) if isinstance(entry, Key) else (entry.name, entry.uid)
 
 
 def unused_uid(taken: set[int], entropy: Entropy) -> int:

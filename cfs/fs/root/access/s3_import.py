@@ -29,6 +29,10 @@ class Import:
     def __init__(self, request: admin.S3UsersImport, now_ms: int, entropy: Entropy) -> None:
         if not request.origin or not request.keys or request.keys[0].s3_user:
             raise Malformed("an import needs the id of its deployment and the root user's key")
+        sent = Access(
+            keys=request.keys, users=request.users, groups=request.groups, policies=request.policies
+        )
+        s3_entries.check_growth(Access(), sent)
         self._request, self._root = request, request.keys[0]
         self._now_ms = now_ms
         self._entropy = entropy
@@ -101,6 +105,7 @@ class Import:
         taken = {one.uid for each in (before.keys, before.users) for one in each}
         own_groups = self._foreign_names(before.groups)
         own_policies = self._foreign_names(before.policies)
+        claims = s3_entries.Claims((*keys, *users))
         for new in self._request.users:
             uid = uids.get(new.name) or s3_entries.unused_uid(taken, self._entropy)
             old = had.get(new.name) or User(name="", uid=uid, gid=uid, created_ms=self._now_ms)
@@ -115,7 +120,7 @@ class Import:
                 enabled=new.enabled,
             )
             with self._reporting(f"user {new.name}"):
-                s3_entries.check_new_user(user, keys, users)
+                claims.add(user)
                 users.append(user)
         return users
 
@@ -134,7 +139,9 @@ class Import:
     def _policies(self, names: Mapping[str, str], holders: list[User | Group]) -> list[Policy]:
         policies = [
             replace(
-                self._marked(new), name=names[new.name], document=s3_entries.packed(new.document)
+                self._marked(new),
+                name=names[new.name],
+                document=s3_entries.packed(new.document, f"the policy {new.name}"),
             )
             for new in self._request.policies
         ]
@@ -160,6 +167,7 @@ class Import:
                 f"the access key {root.access} acts as user {root.uid}; repeat the first pass's "
                 "--user, or remove the key"
             )
+        claims = s3_entries.Claims((*keys, *users))
         for new in self._request.keys:
             if new.s3_user and new.user not in holders:
                 continue  # its user is reported
@@ -167,7 +175,7 @@ class Import:
                 nullcontext() if new is self._root else self._reporting(f"access key {new.access}")
             ):
                 key = self._key(new, holders.get(new.user), had.get(new.access))
-                s3_entries.check_new_key(key, keys, users)
+                claims.add(key)
                 keys.append(key)
         return tuple(keys)
 

@@ -86,8 +86,7 @@ class S3UserCommands:
 
     def _with_user(self, request: admin.S3UserAdd, access: Access, volume: int) -> Access:
         _require_policies(access, volume, request.policies)
-        for name in request.groups:
-            _require(access.groups, volume, name, "group")
+        _require_all(access.groups, volume, request.groups, "group")
         old = by_name(access.users).get((volume, request.name))
         uid, gid = request.uid, request.gid
         if uid is None:
@@ -136,7 +135,7 @@ def _add_to_group(request: admin.S3GroupAdd, access: Access, volume: int) -> Acc
     name = request.name
     s3_entries.check_name(name, "group")
     group = by_name(access.groups).get((volume, name)) or Group(name=name, volume=volume)
-    members = (_require(access.users, volume, user, "user") for user in request.users)
+    members = _require_all(access.users, volume, request.users, "user")
     joined = (replace(user, groups=_plus(user.groups, [name])) for user in members)
     return replace(access, groups=_with(access.groups, group), users=_with(access.users, *joined))
 
@@ -156,9 +155,7 @@ def _remove_from_group(request: admin.S3GroupRemove, access: Access, volume: int
                 "first, by naming them after the group"
             )
         return replace(access, groups=_without(access.groups, group))
-    for name in request.users:
-        _require(members, volume, name, "user", f" in the group {group.name}")
-    leaving = (user for user in members if user.name in request.users)
+    leaving = _require_all(members, volume, request.users, "user", f" in the group {group.name}")
     left = (replace(user, groups=_minus(user.groups, [group.name])) for user in leaving)
     return replace(access, users=_with(access.users, *left))
 
@@ -266,14 +263,22 @@ def _check_changeable(name: str) -> None:
 
 
 def _require_policies(access: Access, volume: int, names: Iterable[str]) -> None:
-    for name in _minus(names, BUILT_IN):
-        _require(access.policies, volume, name, "policy")
+    _require_all(access.policies, volume, _minus(names, BUILT_IN), "policy")
 
 
-def _require(entries: Iterable[Entry], volume: int, name: str, kind: str, where: str = "") -> Entry:
-    if (entry := by_name(entries).get((volume, name))) is None:
-        raise NotFound(f"there is no {kind} {name}{where}; see cfs s3 {kind} list")
-    return entry
+def _require(entries: Iterable[Entry], volume: int, name: str, kind: str) -> Entry:
+    return _require_all(entries, volume, [name], kind)[0]
+
+
+def _require_all(
+    entries: Iterable[Entry], volume: int, names: Iterable[str], kind: str, where: str = ""
+) -> list[Entry]:
+    known = by_name(entries)
+    try:
+        return [known[volume, name] for name in names]
+    except KeyError as error:
+        _, name = error.args[0]
+        raise NotFound(f"there is no {kind} {name}{where}; see cfs s3 {kind} list") from None
 
 
 def _of_volume(entries: Iterable[Entry], volume: int) -> list[Entry]:

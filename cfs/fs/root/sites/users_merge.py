@@ -14,7 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from cfs.core.api.s3 import Access, Key
-from cfs.core.api.s3_users import BUILT_IN, Group, User, by_name
+from cfs.core.api.s3_users import BUILT_IN, Group, Name, User, by_name
 from cfs.core.errors import Refused
 from cfs.fs.root.access import rights, s3_entries
 from cfs.fs.root.sites.rights_merge import digest, unmerged
@@ -43,7 +43,7 @@ class UsersMerge:
         """Start from `base`, the digests at the promotion. Without it, only list differences."""
         self._base = base
         self._theirs, self._ours = theirs, ours
-        self._our_users = by_name(ours.users)
+        self._their_users, self._our_users = by_name(theirs.users), by_name(ours.users)
         self._carried, self._listed = carried, listed
         self._disputed: set[str] = set()
         """The names of the entries that both sites have changed."""
@@ -59,13 +59,13 @@ class UsersMerge:
     def keys(self, merged: Access) -> tuple[Key, ...]:
         """Return a table's keys with the old primary's changes, and without orphans."""
         there, here, users = _KEYS.entries(self._theirs), _KEYS.entries(self._ours), merged.users
-        keys = []
+        holders, keys = by_name(users), []
         for name, key in _KEYS.entries(merged).items():
-            chosen, site = key, self._ours if name in here else self._theirs
+            chosen, site = key, self._our_users if name in here else self._their_users
             if self._base is not None and there.get(name, key) != key:
                 old = self._base.get(name)
                 if old == digest(key):
-                    chosen, site = there[name], self._theirs
+                    chosen, site = there[name], self._their_users
                     self._carried.append(f"the change of the {name} is carried over")
                 elif old != digest(there[name]) and (old or _has_limits(there[name])):
                     chosen = replace(key, enabled=False)
@@ -73,7 +73,7 @@ class UsersMerge:
             if name not in here and _is_refused(s3_entries.check_new_key, chosen, (), users):
                 chosen = replace(chosen, enabled=False)
                 self._list(name, "it is disabled, because a user here has its name", "s3 key set")
-            if chosen.s3_user and not _holder(chosen, users) & _holder(chosen, site.users):
+            if chosen.s3_user and not _holder(chosen, holders) & _holder(chosen, site):
                 self._carried.append(f"the {name} ends with its user")
             else:
                 keys.append(chosen)
@@ -156,9 +156,10 @@ def _depends_only_on(names: set[str], holder: User | Group) -> bool:
     return all(not n or n in names for kind in KINDS[2:] for n in _links(kind, holder).values())
 
 
-def _holder(key: Key, users: Iterable[User]) -> set[int]:
+def _holder(key: Key, users: Mapping[Name, User]) -> set[int]:
     """Return the time at which a key's user was added, which tells it from a namesake."""
-    return {user.created_ms for user in users if key.belongs_to(user)}
+    user = users.get((key.volume, key.user))
+    return {user.created_ms} if user and key.belongs_to(user) else set()
 
 
 def _is_refused(check: Callable[..., None], *arguments: object) -> bool:

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role
-from cfs.core.api.s3 import Access, Key
+from cfs.core.api.s3 import Entries, Key
 from cfs.core.kv import MemoryStore
 from cfs.core.root import jobs, records
 from cfs.core.root.restore_review import Review
@@ -28,7 +28,7 @@ MAP = SimpleNamespace(held=False)
 
 def table(*names, volume=0):
     keys = (Key(access=name, secret="s", user="u", uid=1, gid=1, volume=volume) for name in names)
-    return ACCESS.encode(Access(keys=tuple(keys)))
+    return ACCESS.encode(Entries(keys=tuple(keys)))
 
 
 def source(position, packed, *, vault=VAULT, has_stayed_up=True):

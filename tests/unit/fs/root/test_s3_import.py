@@ -116,3 +116,15 @@ def test_another_deployment_and_another_volume_are_left_alone():
 def test_a_pass_with_another_owner_is_refused():
     with pytest.raises(Refused, match="first pass's --user"):
         run(run(Access())[0], replace(MINIO, keys=(replace(ROOT, uid=0), *MINIO.keys[1:])))
+
+
+def test_the_work_of_a_pass_grows_only_with_its_size(monkeypatch):
+    names, compared = [f"user{number}" for number in range(200)], []
+    clash = s3_entries._clash
+    monkeypatch.setattr(s3_entries, "_clash", lambda *pair: compared.append(pair) or clash(*pair))
+    large = replace(MINIO, keys=(ROOT, *map(key, names)), users=tuple(User(name=n) for n in names))
+    assert run(Access(), large)[1].users == len(names)
+    assert len(compared) <= 2 * len(names)
+    monkeypatch.setattr(s3_entries, "ENTRIES_MAX", len(names) - 1)
+    with pytest.raises(Refused, match="limit of 199 users"):
+        Import(large, 1, ENTROPY)

@@ -152,8 +152,10 @@ def test_a_gateway_without_volumes_learns_nothing_of_their_users():
     assert disclosure._default_access(table(0, 1)) == table(0)
 
 
-def test_every_limit_of_a_key_needs_the_level_of_users():
+def test_no_gateway_gets_a_key_whose_limits_its_level_would_ignore():
     ids = {"access": "a", "secret": "s", "user": "u", "uid": 1, "gid": 1}
     assert levels.needed(Key(**ids)) == levels.OLDEST
     for limit in ({"s3_user": True}, {"policy": "{}"}, {"enabled": False}, {"expires_ms": 1}):
-        assert levels.needed(Access(keys=(Key(**ids, **limit),))) == levels.S3_USERS
+        table = Access(keys=(Key(**ids), Key(**ids, **limit)), users=(User(name="u"),))
+        assert disclosure.within_level(table, levels.S3_USERS) == table
+        assert disclosure.within_level(table, levels.S3_USERS - 1) == Access(keys=table.keys[:1])

@@ -3,6 +3,7 @@
 import itertools
 import json
 import time
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -13,9 +14,12 @@ from cfs.core.api.s3 import Key
 from cfs.core.api.s3_users import Group, Policy, User
 from cfs.core.errors import Malformed
 from cfs.core.ids import ROOT_INO
+from cfs.fs.gateway.s3.api.notification_operations import Notifier
 from cfs.fs.gateway.s3.auth import identity_policy, policy
 from tests.unit.fs.gateway.s3.served import ANN, BOB, ROOT
 from tests.unit.fs.gateway.s3.temporary import SEALED, allow, deny, outcome, policy_of, serve_sts
+from tests.unit.fs.gateway.s3.test_forms import send
+from tests.unit.fs.gateway.s3.test_sts import exchange, signed
 from tests.unit.fs.gateway.s3.users import may
 
 EVE = User(name="eve", uid=1_900_000_001, gid=1_900_000_001)
@@ -126,6 +130,38 @@ def test_neither_file_permissions_nor_ownership_allow_anything(sts):
     assert "no policy allows user eve GetObject" in refusal(
         sts.eve.get_object, Bucket=opened, Key="f"
     )
+
+
+def test_no_operation_escapes_the_policies(sts, monkeypatch):
+    monkeypatch.setattr(Notifier, "require", lambda *_: None)  # this gateway has no root leader
+    bucket, escaped = directory(sts, 0o777), set()
+    keys = {"AccessKeyId": EVES.access, "SecretAccessKey": EVES.secret}
+    for path in (f"/{bucket}", f"/{bucket}/f"):
+        sts.change(path, uid=EVE.uid)
+    for (method, level, selector), operation in sts.served.gateway._table.items():
+        subresource, _, copies = selector.partition("+")
+        path = {"service": "/", "bucket": f"/{bucket}", "object": f"/{bucket}/f"}[level]
+        value = {"list-type": "2", "events": "s3%3AObjectCreated%3A%2A"}.get(subresource, "")
+        query = f"?{subresource}={value}" if subresource else ""
+        headers = {"x-amz-copy-source": f"{bucket}/f"} if copies else {}
+        status, text, _ = exchange(signed(sts, keys, method, path + query, **headers))
+        if status != 403 or not (method == "HEAD" or b"no policy allows" in text):
+            escaped.add(operation.name)
+    assert escaped == {"DeleteObjects", "PostObject"}  # their bodies name the keys
+    form = sts.client(EVES, signature_version="s3v4").generate_presigned_post(bucket, "new")
+    assert send(form["url"], form["fields"])[0] == 403
+
+
+def test_a_link_or_a_key_with_dots_leads_out_of_no_prefix(sts):
+    bucket, files = sts.bucket("eve/f", "ann/secret"), sts.served.files
+    sts.change(f"/{bucket}", uid=0)
+    for name, target in ((b"file", b"../ann/secret"), (b"folder", b"../ann")):
+        sts.served.do(partial(files.symlink, sts.stat(f"/{bucket}/eve").ino, name, target))
+    give(sts, allow("s3:GetObject", f"{bucket}/${{aws:username}}/*"))
+    assert sts.eve.get_object(Bucket=bucket, Key="eve/f")["Body"].read() == b"data"
+    for key in ("eve/file", "eve/folder/secret", "eve/../ann/secret"):
+        with suppress(ClientError):
+            assert sts.eve.get_object(Bucket=bucket, Key=key)["Body"].read() != b"data"
 
 
 def test_acls_and_public_policies_apply_to_a_user_without_policies(sts):
