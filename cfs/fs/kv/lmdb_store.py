@@ -69,6 +69,7 @@ _BATCH_PAIRS = 256
 _BATCH_BYTES = 1 << 18
 _WRITE_BYTES_MAX = 1 << 20
 """The free space above which a failed LMDB write is not attributed to a full disk."""
+_CRC_POLYNOMIAL = 0x82F63B78
 _DISK_ERRORS = (errno.EIO, errno.ENOSPC, errno.EROFS, errno.EACCES, errno.EPERM, errno.ENOMEM)
 
 _pack_crc: Callable[[int], bytes] = struct.Struct("<I").pack
@@ -457,7 +458,7 @@ def _batch(
 ) -> tuple[list[tuple[bytes, bytes]], bool]:
     """Read a bounded batch of stored pairs; also return whether more may follow.
 
-    Raises Corrupt if a neighbour of the range is damaged, or the keys are out of order.
+    Raises Corrupt if the key of a neighbour may be damaged, or the keys are out of order.
     """
     pairs: list[tuple[bytes, bytes]] = []
     if start >= end:
@@ -472,7 +473,7 @@ def _batch(
             )
             is_ordered = not previous or (key < previous if reverse else key > previous)
             if is_before or is_beyond or not is_ordered:
-                _check(file, key, stored)
+                _check_key(file, key, stored)
             if is_before != is_neighbour or not is_ordered:
                 for pair in pairs[-1:]:  # it may be the damaged one
                     _check(file, *pair)
@@ -511,6 +512,20 @@ def _check(file: Path, key: bytes, stored: bytes) -> bytes:
     if len(stored) < 4 or _unpack_crc(stored)[0] != crc32c(value, crc32c(key, len(key))):
         raise Corrupt(f"{file}: the value of key {key.hex()} fails its checksum", key=key)
     return value
+
+
+def _check_key(file: Path, key: bytes, stored: bytes) -> None:
+    """Raise Corrupt for a damaged row, unless one flipped bit outside its key explains that."""
+    try:
+        _check(file, key, stored)
+    except Corrupt:
+        difference = int.from_bytes(stored[:4], "little") ^ _crc(key, stored[4:])
+        effect = 1  # of a flipped bit on the checksum, from the value's last bit backwards
+        for _ in range(8 * len(stored[4:])):
+            if (effect := effect >> 1 ^ _CRC_POLYNOMIAL * (effect & 1)) == difference:
+                return
+        if difference.bit_count() != 1:
+            raise
 
 
 def _map_size(file: Path, wanted: int, limit: int) -> int:

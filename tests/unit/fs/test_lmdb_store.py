@@ -63,6 +63,19 @@ def test_a_damaged_key_never_hides_a_record_from_a_scan(tmp_path: Path, replacem
                 os.pwrite(file.fileno(), b"k", found.start())
 
 
+def test_a_flipped_bit_beside_a_key_fails_only_the_reads_of_that_record(tmp_path: Path) -> None:
+    with closing(LmdbStore(tmp_path)) as store:
+        store.write([(b"a key", b"a value"), (b"z", b"")], sync=True)
+        with store.file.open("r+b", buffering=0) as file:
+            start = (data := file.read()).index(b"a key") + len(b"a key")
+            for at, bit in product(range(start, data.index(b"a value") + 7), range(8)):
+                os.pwrite(file.fileno(), bytes([data[at] ^ 1 << bit]), at)
+                assert list(store.scan(b"b", b"c")) == list(store.scan(b"0", b"1")) == []
+                with pytest.raises(Corrupt):
+                    store.get(b"a key")
+                os.pwrite(file.fileno(), data[at : at + 1], at)
+
+
 def test_unusable_file_is_named(tmp_path: Path) -> None:
     (tmp_path / "data.mdb").write_bytes(b"not lmdb" * 2048)
     with pytest.raises(Corrupt, match=r"data\.mdb"):
