@@ -18,6 +18,7 @@ CHECK_NS = 500_000_000
 """The period of the timer that notices a suspend; after a longer one it fires immediately."""
 SUSPEND_S_MIN = 0.1
 """Shorter suspends are within the margin that shard leaders add to a lease term."""
+_TFD_TIMER_ABSTIME = 1
 
 
 def boot_time_s() -> float:
@@ -49,7 +50,9 @@ async def watch_suspends(resumed: Callable[[], Awaitable[None]]) -> None:
     if timer < 0:
         raise OSError(ctypes.get_errno(), "cannot create a timer")
     try:
-        libc.timerfd_settime(timer, 0, (ctypes.c_long * 4)(0, CHECK_NS, 0, CHECK_NS), None)
+        # Counted from the boot, the timer fires when the pollers wake (`cfs.net.periodic`).
+        times = (ctypes.c_long * 4)(0, CHECK_NS, 0, CHECK_NS)
+        libc.timerfd_settime(timer, _TFD_TIMER_ABSTIME, times, None)
         slept_s = _slept_s()
         while True:
             await trio.lowlevel.wait_readable(timer)

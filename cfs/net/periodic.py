@@ -4,6 +4,9 @@ A worker supplies a single step. This module supplies the pause between steps an
 failures, so that no worker swallows an error or floods the log with the same one. Long work that
 needs progress and must survive a leader change is a job instead (`cfs.fs.root.runtime.jobs`).
 Protocol timers (Raft ticks, heartbeats, lease renewals) and event-driven tasks keep their own time.
+
+Waking the event loop costs more than most steps do. So the pauses of a process end together, on a
+grid of times (`next_poll_at`), and one wake-up serves many workers.
 """
 
 from __future__ import annotations
@@ -19,6 +22,27 @@ from cfs.net.workers import Worker, listed
 
 REPEAT_LOG_S = 60.0
 """The time after which an unchanged error of a worker is logged again."""
+_GRIDS_S = (1.0, 0.5, 0.25)
+"""The spacings of the times at which pauses end. Powers of two make those times exact."""
+
+
+def next_poll_at(interval_s: float) -> float:
+    """Return the time at which a poller's pause ends, so that it wakes together with the others.
+
+    The pause lasts at most `interval_s` and at least half of it, so it does not suit a caller that
+    needs a minimum delay. Short steps start exactly `interval_s` apart. An interval that is no
+    multiple of a quarter of a second is not aligned.
+    """
+    latest = trio.current_time() + interval_s
+    for grid_s in _GRIDS_S:
+        if interval_s % grid_s == 0 and latest % grid_s <= interval_s / 2:
+            return latest - latest % grid_s
+    return latest
+
+
+async def until_next_poll(interval_s: float) -> None:
+    """Sleep until `next_poll_at`."""
+    await trio.sleep_until(next_poll_at(interval_s))
 
 
 async def run_periodically(
@@ -33,6 +57,9 @@ async def run_periodically(
     **log_fields: object,
 ) -> NoReturn:
     """Run `step` until cancelled, with a pause of `interval_s` after each run.
+
+    A fixed interval may end early, as `next_poll_at` describes. An interval that a function
+    computes, the pause of `wait_first` and `retry_s` last their full time.
 
     An error listed in `tolerate` is logged as `failure_event` and kept in `worker.last_error` until
     a step succeeds; `retry_s` then replaces the interval. Any other error ends the loop, as does
@@ -61,4 +88,9 @@ async def run_periodically(
                 failure = logged = ""
             if worker is not None:
                 worker.last_error = failure
-            await trio.sleep(retry_s if failure and retry_s is not None else interval())
+            if failure and retry_s is not None:
+                await trio.sleep(retry_s)
+            elif callable(interval_s):
+                await trio.sleep(interval_s())
+            else:
+                await until_next_poll(interval_s)

@@ -238,6 +238,12 @@ def leases_of(kv: Reader, session: int) -> tuple[int, ...]:
     return tuple(leases.held_by(kv, session))
 
 
+def has_inline_chunks(kv: Reader) -> bool:
+    """Return whether `inline_candidates` has any chunk to list, now or later."""
+    prefix = keys.mark(0, 0)[:1]
+    return any(True for _ in kv.scan(prefix, prefix_end(prefix)))
+
+
 def inline_candidates(
     kv: Reader, older_than_ns: int, limit: int, first_id: int = 0
 ) -> tuple[InlineCandidate, ...]:

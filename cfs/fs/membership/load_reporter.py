@@ -19,7 +19,7 @@ from cfs.fs.membership.heartbeat import ATTEMPT_S, TIMEOUT_S, period_s
 from cfs.fs.membership.leader import RootLeader
 from cfs.fs.membership.view import ClusterView
 from cfs.net.meter import Meter
-from cfs.net.periodic import run_periodically
+from cfs.net.periodic import next_poll_at, run_periodically
 from cfs.net.workers import Worker
 
 IDLE_S = 1.0
@@ -74,7 +74,7 @@ class LoadReporter:
 
     async def _step(self) -> None:
         while not self._meter.active.is_set() and not self._is_due():
-            with trio.move_on_after(IDLE_S if self._stored is not None else math.inf):
+            with trio.move_on_at(next_poll_at(IDLE_S) if self._stored is not None else math.inf):
                 await self._meter.active.wait()
         done, self._next_done = self._next_done, trio.Event()
         try:

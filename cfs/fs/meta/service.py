@@ -125,7 +125,7 @@ from cfs.fs.meta.transactions.leaders import CALL_S
 from cfs.fs.meta.transactions.participant import NO_SESSION
 from cfs.net.handlers import Context, Handler, handles
 from cfs.net.log import LOG
-from cfs.net.periodic import run_periodically
+from cfs.net.periodic import next_poll_at, run_periodically, until_next_poll
 from cfs.net.ports import WallClock
 from cfs.net.tasks import open_tasks
 from cfs.net.workers import Worker
@@ -255,7 +255,7 @@ class MetaService:
                         self._follow(nursery, group)
                     except Unavailable as error:  # damaged: the host reports it and stops
                         LOG.warning("shard_not_led", group=number, error=str(error))
-                with trio.move_on_after(1.0):
+                with trio.move_on_at(next_poll_at(1.0)):
                     await self._wake.wait()
 
     def shard_leader(self, shard: int) -> ShardLeader:
@@ -794,16 +794,20 @@ def _while_primary(
 
     async def run(leader: ShardLeader) -> None:
         while True:
-            if mirror.is_secondary(leader.group.state):
-                await trio.sleep(SECONDARY_POLL_S)
-                continue
+            await _until_site_role(leader.group, is_secondary=False)
             async with open_tasks() as nursery:
                 nursery.start_soon(worker, leader)
-                while not mirror.is_secondary(leader.group.state):  # noqa: ASYNC110 - applied state
-                    await trio.sleep(SECONDARY_POLL_S)
+                await _until_site_role(leader.group, is_secondary=True)
                 nursery.cancel_scope.cancel()
 
     return run
+
+
+async def _until_site_role(group: Group, *, is_secondary: bool) -> None:
+    """Wait until a shard that this node leads has a role in site replication."""
+    while mirror.is_secondary(group.state) != is_secondary:
+        await group.changed()
+        await until_next_poll(SECONDARY_POLL_S)  # a busy shard changes with every command
 
 
 def _session(leader: ShardLeader, session: int, context: Context) -> Session | None:

@@ -33,6 +33,7 @@ from cfs.core.raft import message as raft
 from cfs.fs.membership.incarnation import Excluded, ThisIncarnation
 from cfs.fs.meta.replicas.host import Host
 from cfs.fs.node.process import Process
+from cfs.net.periodic import until_next_poll
 from cfs.net.tasks import open_tasks
 
 CALL_S = 1.5
@@ -121,7 +122,7 @@ class RollCall:
             await self._round()
         self._set_floors(self._floors)
         while True:
-            await trio.sleep(PERIOD_S)
+            await until_next_poll(PERIOD_S)
             if await self._round():
                 self._set_floors(self._floors)
 

@@ -26,6 +26,7 @@ from cfs.fs.store.engine import Disk
 from cfs.fs.store.jobs import Delete, Put
 from cfs.net.histogram import Histogram
 from cfs.net.log import LOG
+from cfs.net.periodic import next_poll_at, until_next_poll
 from cfs.net.ports import Threads
 from cfs.net.supervision import keep_running
 from cfs.net.tasks import open_tasks
@@ -163,7 +164,7 @@ class Committer:
         """Checkpoint the fragment index when due and rebuild it when damaged, until cancelled."""
         disk = self.disk
         while True:
-            with trio.move_on_after(CHECKPOINT_S):
+            with trio.move_on_at(next_poll_at(CHECKPOINT_S)):
                 await self._due.wait()
             self._due = trio.Event()
             if disk.damaged and disk.usable:
@@ -176,13 +177,13 @@ class Committer:
         while True:
             if self.disk.dedupe.dirty and self.disk.usable:
                 await self.threads.run(self.disk.dedupe.flush)
-            await trio.sleep(CHECKPOINT_S)
+            await until_next_poll(CHECKPOINT_S)
 
     async def _measure(self) -> None:
         """Keep the disk's figures current, and time a suspect disk that is being avoided."""
         disk, latency = self.disk, self.latency
         while True:
-            await trio.sleep(TICK_S)
+            await until_next_poll(TICK_S)
             if not disk.damaged:  # a rebuild replaces the index
                 with latency.waiting("measure"):
                     await self.threads.run(disk.measure)
@@ -195,7 +196,7 @@ class Committer:
     async def _watch(self) -> None:
         """Notice when the disk hangs, and when it answers again."""
         while True:
-            await trio.sleep(TICK_S)
+            await until_next_poll(TICK_S)
             if (
                 self.disk.usable or self.disk.fenced
             ):  # else a commit may be waiting for a rebuild of the index

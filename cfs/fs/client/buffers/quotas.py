@@ -100,6 +100,8 @@ class Quotas:
         """When a space reservation first failed, by combination of user, group and tree quota."""
         self._retrying: dict[int, float] = {}
         """When the reservation of each inode first failed. The retries may outlast its lease."""
+        self._added = trio.Event()
+        """Set when `_charged` or `_retrying` gains an entry."""
         self._timeout_s = 60.0
 
     def start(self, nursery: trio.Nursery) -> None:
@@ -197,6 +199,7 @@ class Quotas:
                 refused_s = now - self._refused.get(owners, -math.inf)
                 # Another file's success clears `_refused`, so each file also has its own limit.
                 first_refusal = self._retrying.setdefault(file.ino, now)
+                self._added.set()
                 if RETRY_FOR_S <= refused_s < FULL_S or now - first_refusal >= 2 * RETRY_FOR_S:
                     del self._retrying[file.ino]
                     raise
@@ -223,6 +226,7 @@ class Quotas:
             if held is not None and file.inode.modes & Lease.WRITE:
                 file.charged = max(file.charged, attr.charged)
                 self._charged[file] = _Reservation(file, end)
+                self._added.set()
         return True
 
     async def cap_totals(self, totals: Totals, attr: Attr, deadline: float) -> Totals:
@@ -239,6 +243,10 @@ class Quotas:
 
     async def _run(self) -> None:
         async def step() -> None:
+            if not self._charged and not self._retrying:
+                self._added = trio.Event()
+                await self._added.wait()
+                return
             horizon = trio.current_time() - FULL_S  # older retries belong to cancelled writes
             self._retrying = {ino: at for ino, at in self._retrying.items() if at > horizon}
             async with open_tasks() as nursery:
@@ -284,6 +292,7 @@ class Quotas:
         async with file.acquiring:
             if file.unclean:
                 self._charged.setdefault(file, _Reservation(file))
+                self._added.set()
                 return
             file.charged = 0  # later writes reserve again, ordered after this release
             await self._reduce_charge(file, 0)

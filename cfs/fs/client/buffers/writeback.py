@@ -57,6 +57,7 @@ from cfs.fs.client.shards.router import Router
 from cfs.fs.client.shards.session import RetryLimit, Session
 from cfs.fs.data.source import Run
 from cfs.net.log import LOG
+from cfs.net.periodic import next_poll_at
 from cfs.net.tasks import run_all
 
 TRIM_S = 1.0
@@ -659,7 +660,7 @@ class Writeback:
 
     async def _run(self) -> None:
         while True:
-            with trio.move_on_after(self._limits.flush_every_s):
+            with trio.move_on_at(next_poll_at(self._limits.flush_every_s)):
                 await self._kick.wait()
             self._kick = trio.Event()
             now = trio.current_time()

@@ -11,13 +11,12 @@ import socket
 from collections import Counter
 from typing import TYPE_CHECKING, Protocol
 
-import trio
-
 from cfs.core.api.methods import META_JOURNAL
 from cfs.core.errors import CfsError
 from cfs.fs.meta.log.log_writer import LogWriter
 from cfs.net.certificates import member_of, member_uri
 from cfs.net.histogram import BOUNDS_S
+from cfs.net.periodic import until_next_poll
 from cfs.net.relayed import RelayedConnection
 from cfs.net.rpc import Peer, Server
 from cfs.net.tasks import open_tasks
@@ -82,7 +81,7 @@ class NativeLinkServer:
             self._transport.protocols[self._alpn] = adopt
             try:
                 while True:
-                    await trio.sleep(REPORT_S)
+                    await until_next_poll(REPORT_S)
                     self._collect(writer)
             finally:
                 del self._transport.protocols[self._alpn]

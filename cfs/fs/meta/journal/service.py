@@ -34,7 +34,7 @@ from cfs.net.periodic import run_periodically
 from cfs.net.tasks import run_all
 from cfs.net.workers import Worker
 
-POLL_S = 0.3
+POLL_S = 0.25
 """How often to drop obsolete fsync journal records and check on recovering replicas."""
 
 

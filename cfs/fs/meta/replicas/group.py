@@ -298,6 +298,13 @@ class Group:
         """Register a callback for changes of the replica's Raft role, term, leader or readiness."""
         self._watchers.append(callback)
 
+    async def changed(self) -> None:
+        """Wait until this replica applies an entry, changes its role or readiness, or stops.
+
+        Earlier changes do not count, so check the awaited condition first, without an await.
+        """
+        await self._progress.park()
+
     # --- interface for the host
 
     def _push(self, event: raft.Event) -> None:

@@ -67,12 +67,19 @@ class Packer:
 
     async def run(self, leader: ShardLeader) -> None:
         """Move inline file data into segments for as long as this node leads the metadata shard."""
+        group = leader.group
+        empty_at: int | None = None
+        """The applied index at which the shard was last found without inline data."""
 
         async def step() -> None:
-            async with self._lock:
-                first_id: int | None = 0
-                while first_id is not None:
-                    first_id = await self._round(leader, first_id)
+            nonlocal empty_at
+            if group.applied == empty_at:
+                await group.changed()
+            applied = group.applied
+            if await restarting(group.state.query, read.has_inline_chunks):
+                await self._pass(leader)
+            else:
+                empty_at = applied
 
         await run_periodically(
             step,
@@ -83,6 +90,12 @@ class Packer:
             shard=leader.shard,
             failure_event="pack_failed",
         )
+
+    async def _pass(self, leader: ShardLeader) -> None:
+        async with self._lock:
+            first_id: int | None = 0
+            while first_id is not None:
+                first_id = await self._round(leader, first_id)
 
     async def _round(self, leader: ShardLeader, first_id: int) -> int | None:
         """Move one batch of inline data into segments; return where to go on, if anywhere."""

@@ -311,7 +311,9 @@ class Transactions:
         async def step() -> None:
             nonlocal seen
             still: set[bytes] = set()
-            for open_ in read.open_transactions(leader.group.state):
+            if not (transactions := read.open_transactions(leader.group.state)):
+                await leader.group.changed()
+            for open_ in transactions:
                 if open_.txid in leader.driving:
                     continue
                 if open_.txid not in seen:

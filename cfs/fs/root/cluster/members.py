@@ -32,6 +32,7 @@ from cfs.core.raft.message import Config
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime.ports import Group, Host
 from cfs.net.log import LOG
+from cfs.net.periodic import until_next_poll
 from cfs.net.workers import Worker
 
 PERIOD_S = 0.25
@@ -131,7 +132,7 @@ class Members:
                 self._worker.state = f"changing {len(self._busy)} groups" if self._busy else "idle"
                 if not self._busy:  # a failed change is no longer due
                     self._worker.last_error = ""
-                await trio.sleep(PERIOD_S)
+                await until_next_poll(PERIOD_S)
 
     async def hand_over(self) -> None:
         """Before shutdown, transfer this node's Raft leaderships to running, caught-up voters.

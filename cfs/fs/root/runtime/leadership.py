@@ -11,6 +11,7 @@ from cfs.core.root import sites
 from cfs.fs.root.runtime.feature import Duty, Run, Scope
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.net.log import LOG
+from cfs.net.periodic import until_next_poll
 from cfs.net.supervision import keep_running
 from cfs.net.workers import listed
 
@@ -63,8 +64,8 @@ class RootLeadership:
             async with trio.open_nursery() as nursery:
                 self._start(nursery, Scope.SECONDARY if primary else Scope.PRIMARY)
                 self._start(nursery, Scope.EITHER_SITE)
-                while sites.follows(self._replica.state) == primary:  # noqa: ASYNC110 - applied state
-                    await trio.sleep(POLL_S)
+                while sites.follows(self._replica.state) == primary:
+                    await until_next_poll(POLL_S)
                 nursery.cancel_scope.cancel()
 
     def _start(self, nursery: trio.Nursery, scope: Scope) -> None:

@@ -126,6 +126,10 @@ class Group(Protocol):
         """
         ...
 
+    async def changed(self) -> None:
+        """Wait until the replica applies an entry, changes its role or readiness, or stops."""
+        ...
+
     async def change_config(self, voters: tuple[int, ...], learners: tuple[int, ...]) -> None:
         """Change the Raft membership. Raises NotLeader, Unavailable."""
         ...

@@ -25,9 +25,12 @@ from cfs.core.root.records import ClusterRecord, NodeRecord
 from cfs.core.times import FUTURE_MS
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime.ports import Group, Host
-from cfs.net.periodic import run_periodically
+from cfs.net.periodic import next_poll_at
 
-POLL_S = 0.2
+SYNC_S = 0.2
+"""The shortest pause between two refreshes of the map from a replica that keeps changing."""
+POLL_S = 0.5
+"""The longest wait for a change. A new replica and an installed snapshot announce none."""
 
 
 class RootReplica:
@@ -195,16 +198,17 @@ class RootReplica:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep this process's cluster map in sync with the applied state, until cancelled."""
         task_status.started()
-
-        async def step() -> None:
-            self.sync()
-
-        await run_periodically(step, POLL_S)
+        while True:
+            if (group := self.group) is None or group.applied == self._seen_index:
+                await self._changed()
+            else:
+                self.sync()
+                await trio.sleep(SYNC_S)
 
     async def until_leader(self) -> int:
         """Wait until this node leads the root Raft group and can serve; return the Raft term."""
-        while not self.leads:  # noqa: ASYNC110 - polls fields of another object
-            await trio.sleep(POLL_S / 2)
+        while not self.leads:
+            await self._changed()
         group = self.group
         assert group is not None
         self.sync()  # jobs need the same placement groups in the map as in the state
@@ -212,6 +216,14 @@ class RootReplica:
 
     async def until_lost(self, term: int, then: Callable[[], None]) -> None:
         """Run a callback once this node is no longer the Raft leader of the given term."""
-        while self.leads and (group := self.group) is not None and group.term == term:  # noqa: ASYNC110 - likewise
-            await trio.sleep(POLL_S / 2)
+        while self.leads and (group := self.group) is not None and group.term == term:
+            await self._changed()
         then()
+
+    async def _changed(self) -> None:
+        """Wait until the replica may have changed."""
+        with trio.move_on_at(next_poll_at(POLL_S)):
+            if (group := self.group) is None:
+                await trio.sleep_forever()
+            else:
+                await group.changed()

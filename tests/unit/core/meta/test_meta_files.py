@@ -168,9 +168,11 @@ def test_an_inline_chunk_is_deleted_with_its_last_extent() -> None:
 def test_packing_changes_where_bytes_are_and_nothing_else() -> None:
     world = World()
     ino = file(world)
+    kv = world.kvs[0]
+    assert not read.has_inline_chunks(kv)
     commit(world, ino, inline(0, 30, 1))
     commit(world, ino, chunk(10, 5, 2), inline(50, 5, 3))
-    kv = world.kvs[0]
+    assert read.has_inline_chunks(kv)
     before, bytes_before = read.attr(kv, ino), labels(layout(world, ino))
     first, second = read.inline_candidates(kv, world.time_ns + 10, 10)
     assert first.inline_id < second.inline_id

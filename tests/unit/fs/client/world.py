@@ -103,6 +103,9 @@ class Group:
     def readable(self) -> bool:
         return self.is_leader
 
+    async def changed(self) -> None:
+        await trio.sleep(0.1)  # tests assign the fields, which announces nothing
+
     async def read_barrier(self) -> None:
         await trio.lowlevel.checkpoint()
         if not self.is_leader:

@@ -49,6 +49,9 @@ class Group:
     def readable(self):
         return True
 
+    async def changed(self):
+        await trio.sleep(0.1)  # tests assign the fields, which announces nothing
+
     async def read_barrier(self):
         await trio.lowlevel.checkpoint()
         return self.applied

@@ -85,6 +85,9 @@ class FakeGroup:
     async def raise_level(self, level: int) -> None:
         self.level = max(self.level, level)
 
+    async def changed(self) -> None:
+        await trio.sleep(0.1)  # tests assign the fields, which announces nothing
+
     async def read_barrier(self) -> int:
         if not self.is_leader:
             raise NotLeader("not here", leader=self.leader)

@@ -24,7 +24,7 @@ from cfs.fs.root.runtime.jobs.pace import ClusterPace
 from cfs.fs.root.runtime.jobs.progress import progress_text
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.net.log import LOG
-from cfs.net.periodic import run_periodically
+from cfs.net.periodic import next_poll_at, run_periodically
 from cfs.net.ports import WallClock
 
 POLL_S = 0.25
@@ -194,7 +194,7 @@ class Jobs:
                 while True:
                     self._wake = trio.Event()
                     self._reconcile(nursery)
-                    with trio.move_on_after(POLL_S):
+                    with trio.move_on_at(next_poll_at(POLL_S)):
                         await self._wake.wait()
         finally:
             self._running.clear()

@@ -53,6 +53,7 @@ from cfs.fs.root.runtime.sweep import CONCURRENT_QUERIES, Shards, Sweep
 from cfs.fs.root.storage.segments.legacy_orphans import LegacyOrphanScan
 from cfs.fs.root.storage.segments.orphan_search import OrphanSearch
 from cfs.net.log import LOG
+from cfs.net.periodic import next_poll_at
 from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks, run_all
 from cfs.net.workers import Worker
@@ -210,8 +211,8 @@ class Collector:
         With nearly full disks, or orphans to collect, it lasts at most `HURRY_S`.
         """
         until = trio.current_time() + pause_s
-        while not self._wake.is_set() and (left_s := until - trio.current_time()) > 0:
-            with trio.move_on_after(min(left_s, HURRY_S)):
+        while not self._wake.is_set() and trio.current_time() < until:
+            with trio.move_on_at(min(until, next_poll_at(HURRY_S))):
                 await self._wake.wait()
             if self._nearly_full() or self._orphans.has_results:
                 return

@@ -45,7 +45,7 @@ from cfs.fs.root.storage.segments.rechunker import Rechunker
 from cfs.fs.root.storage.segments.relocator import Relocator
 from cfs.fs.root.storage.segments.survey import SegmentUsage, Survey
 from cfs.net.log import LOG
-from cfs.net.periodic import run_periodically
+from cfs.net.periodic import next_poll_at, run_periodically
 from cfs.net.tasks import run_all
 from cfs.net.workers import Worker
 
@@ -245,7 +245,7 @@ class Compactor:
         began = trio.current_time()
         if self._survey is None:
             if began < self._next_scan_at:
-                return min(1.0, self._next_scan_at - began)
+                return min(next_poll_at(1.0), self._next_scan_at) - began
             survey = Survey(self._shards, self._replica.cluster().shard_count)
             if self._changes and await survey.same(self._changes):
                 self._next_scan_at = trio.current_time() + PERIOD_S
