@@ -138,6 +138,21 @@ async def new_data_follows_an_empty_image(scene: Scene) -> None:
     await scene.check()
 
 
+async def a_stored_file_is_copied_again(scene: Scene) -> None:
+    """The small backlog must not split its chunks, which would then be uploaded."""
+    await scene.prepare(math.inf)
+    await scene.write(scene.laptop, "/other/first", 12 << 20)
+    await scene.laptop.sync()
+    scene.limit(MBIT)
+    await trio.sleep(5)
+    before = scene.laptop.client.uploads.sent_bytes()
+    scene.expected["/scans/copy"] = data = scene.expected["/other/first"]
+    await scene.laptop.write_file("/scans/copy", data, sync=True)
+    sent = scene.laptop.client.uploads.sent_bytes() - before
+    assert sent < 1 << 20, f"{sent} bytes of a duplicate were uploaded"
+    await scene.check()
+
+
 async def the_link_slows_down_under_a_full_queue(scene: Scene) -> None:
     """The laptop keeps its leases, although a single request outlasts the grace period."""
     await scene.prepare(math.inf)
@@ -289,6 +304,7 @@ SCRIPTS = (
     small_files_are_moved_in,
     a_large_file_is_watched,
     new_data_follows_an_empty_image,
+    a_stored_file_is_copied_again,
     the_link_slows_down_under_a_full_queue,
     a_throttled_link_sends_everything_once,
     one_request_takes_two_minutes,

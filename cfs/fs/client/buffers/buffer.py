@@ -59,7 +59,12 @@ class Buffer:
     @property
     def under_pressure(self) -> bool:
         """Whether over half of the dirty-data limit is in use, or writers wait for the link."""
-        return self.used * 2 > self._bytes_max or self._backlog.is_full(self.used)
+        return self.used * 2 > self._bytes_max or self.awaits_link
+
+    @property
+    def awaits_link(self) -> bool:
+        """Whether the dirty data has reached the limit of a slow link."""
+        return self._backlog.is_full(self.used)
 
     def add(self, count: int) -> None:
         """Add `count` bytes to the dirty-data total.

@@ -27,6 +27,7 @@ from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.api.journal import JournalId
 from cfs.core.api.meta import Extent, ExtentKind, Lease
+from cfs.core.data.chunking import CHUNK_BYTES_MAX
 from cfs.core.errors import (
     CfsError,
     Condemned,
@@ -244,7 +245,8 @@ class Writeback:
         avoid: tuple[bytes, ...] = ()
         while file.dirty and file.inode.modes & Lease.WRITE:
             try:
-                if file.dirty.size >= STREAM_BYTES_MIN and file.dirty.gapless:
+                least = CHUNK_BYTES_MAX + 1 if hold_tail else STREAM_BYTES_MIN
+                if file.dirty.size >= min(least, STREAM_BYTES_MIN) and file.dirty.gapless:
                     until = None if hold_tail else file.dirty.end
                     await self._stream(file, deadline, until=until, avoid=avoid)
                 else:
@@ -683,7 +685,8 @@ class Writeback:
         old = now - file.dirty_since >= self._limits.flush_age_s
         if large or old or self._buffer.under_pressure:
             self._flushing.add(file)
-            self._due.append((file, large and not old))
+            goes_on = large or (file.handle_count > 0 and self._buffer.awaits_link)
+            self._due.append((file, goes_on and not old))
             if self._flushers < self._limits.flushes_of(file.size):
                 self._flushers += 1
                 self._nursery.start_soon(self._flush_due)
