@@ -12,13 +12,12 @@ from tests.unit.fs.client.world import run
 def call_with(files):
     call = Mock(command=AsyncMock())
     call.cluster.files = lambda: nullcontext(files)
+    call.cluster.user_names = AsyncMock(return_value={})
     call.cluster.process.view.map.follows = ""
     return call
 
 
 def test_a_large_directory_is_listed_and_searched_in_part(monkeypatch):
-    monkeypatch.setattr("trio.to_thread.run_sync", AsyncMock(return_value={}))  # the user names
-
     async def scenario(world):
         files = await world.client("a")
         for name in b"a", b"b", b"c":

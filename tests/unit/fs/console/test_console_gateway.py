@@ -10,6 +10,8 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from cfs.cli.commands import s3_bucket
+from cfs.core.api.admin import SIGN_OUTS_LEVEL
+from cfs.core.api.audit import Actor
 from cfs.core.api.s3 import Key
 from cfs.core.errors import CfsError, DeadlineExceeded, Unavailable
 from cfs.fs.console import shared_gateway, tickets
@@ -28,11 +30,16 @@ def session_of(key, expires_ms=100, kind=tickets.SESSION):
     return tickets.seal(kind, ticket, secret_of(key))
 
 
-def key_of(secret):
-    cluster = Mock(now_ms=lambda: 50)
-    cluster.s3.access = AsyncMock(return_value=Mock(key={KEY.access: KEY}.get))
+def cluster_at(level):
+    cluster = Mock(now_ms=lambda: 50, command=AsyncMock(return_value=Mock(ended=False)))
+    cluster.process.view.map.level = level
+    cluster.s3.access = AsyncMock(return_value=Mock(key={KEY.access: KEY}.get, seal=b""))
     cluster.s3.credentials.open.side_effect = S3Error("InvalidToken", "")
-    return trio.run(key_sessions.key_of_session, cluster, secret)
+    return cluster
+
+
+def key_of(secret, level=SIGN_OUTS_LEVEL):
+    return trio.run(key_sessions.key_of_session, cluster_at(level), secret)
 
 
 def test_only_an_unchanged_ticket_of_the_same_key_and_kind_is_a_session():
@@ -55,14 +62,16 @@ def test_only_an_unchanged_ticket_of_the_same_key_and_kind_is_a_session():
             key_of(secret)
 
 
-def test_only_the_latest_sign_outs_are_remembered(monkeypatch):
+@pytest.mark.parametrize("level", [SIGN_OUTS_LEVEL - 1])
+def test_only_the_latest_sign_outs_are_remembered(monkeypatch, level):
     monkeypatch.setattr(key_sessions, "ENDED_MAX", 2)
     sessions = [session_of(KEY, expires_ms) for expires_ms in (201, 202, 203)]
     for secret in sessions:
-        trio.run(key_sessions.sign_out_key, Mock(holder=KEY, secret=secret), Input())
-    assert key_of(sessions[0]) == KEY
+        call = Mock(cluster=cluster_at(level), holder=KEY, secret=secret, actor=Actor())
+        trio.run(key_sessions.sign_out_key, call, Input())
+    assert key_of(sessions[0], level) == KEY
     with pytest.raises(BadRequest, match="has ended"):
-        key_of(sessions[1])
+        key_of(sessions[1], level)
 
 
 def test_the_gateway_stays_for_a_download_and_ends_when_idle(monkeypatch):
