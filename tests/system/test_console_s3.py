@@ -284,6 +284,35 @@ def test_sessions_and_links_end_with_their_key_or_token(cluster, api):
     assert key["secret"] not in json.dumps([api.get("/audit"), api.get("/keys")])
 
 
+def test_a_link_sends_no_other_file_that_takes_its_name(cluster, api, ann, bob):
+    def opened():
+        status, _, text = Api(api.url).send("GET", link)
+        return text if status == 200 else status
+
+    api.post("/buckets", name="reused", user=str(ANN))
+    top, anns, bobs = cluster.mount / "reused", Bucket(ann, "reused"), Bucket(bob, "reused")
+    top.chmod(0o777)
+    (top / "open").mkdir()
+    (top / "open").chmod(0o777)
+    anns.put("open/report", b"first")
+    anns.put("closed/report", b"private")
+    link = Bucket(api, "reused").post("/link", "open/report")["path"]
+    anns.put("open/report", b"second", replace=True)
+    assert opened() == "second"
+    (top / "open").rename(top / "away")
+    (top / "closed").rename(top / "open")
+    assert opened() == 404
+    (top / "open").rename(top / "closed")
+    (top / "away").rename(top / "open")
+    anns.post("/delete", "open/report")
+    bobs.put("open/report", b"private too")
+    assert opened() == 404
+    (top / "edited").write_text("first")
+    link = Bucket(api, "reused").post("/link", "edited")["path"]
+    (top / "edited").write_text("in place")
+    assert opened() == "in place"
+
+
 def test_versions_return_and_object_lock_holds(api, ann, bob):
     api.post("/buckets", name="locked", user=str(ANN))
     configure(api, "locked", object_lock=True, retention={"mode": "COMPLIANCE", "days": 1})
@@ -634,6 +663,7 @@ def test_owners_have_the_names_of_their_s3_users(cluster, api):
     owners = [entry["owner"] for entry in Bucket(api, "named").get()["entries"]]
     assert owners == [*names.values(), "41099"]
     assert api.get("/files", path="/named")["user_names"] == names
+    assert api.get("/buckets/settings", name="named")["owner"] == "erin"
 
 
 @pytest.mark.acceptance

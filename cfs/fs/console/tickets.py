@@ -29,6 +29,9 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     bucket: str = ""
     path: bytes = b""
     version: str = ""
+    ino: int = 0
+    uid: int = 0
+    """The file that had the path, and its owner. A link of an earlier release has no inode."""
 
 
 class Presented(NamedTuple):

@@ -12,8 +12,11 @@ from urllib.parse import unquote
 
 import msgspec
 
+from cfs.core.api.meta import Attr
 from cfs.core.errors import CfsError, Refused
+from cfs.core.meta import access
 from cfs.fs.gateway.s3.objects.listing import KEYS_MAX, ListQuery, Page
+from cfs.fs.gateway.s3.objects.metadata import ObjectMetadata
 from cfs.fs.gateway.s3.objects.tree import Bucket
 from cfs.fs.gateway.s3.protocol.documents import Tree, parse
 from cfs.fs.gateway.s3.protocol.errors import S3Error, translated
@@ -90,11 +93,17 @@ class Objects:
         following = path and f"{result.get('NextVersionIdMarker', '')}/{path}"
         return ObjectPage(entries=_entries(result), next=following)
 
-    async def read(
-        self, path: str, version: str, headers: Mapping[str, str], method: str = "GET"
-    ) -> Response:
+    async def read(self, path: str, version: str, headers: Mapping[str, str]) -> Response:
         """Return an object, whose body is a stream unless it is small."""
-        return await self._send(method, path, _version(version), headers)
+        return await self._send("GET", path, _version(version), headers)
+
+    async def describe(self, path: str, version: str) -> tuple[Attr, ObjectMetadata]:
+        """Return the attributes and metadata of an object that the user may read."""
+        request = request_for(self.requester, "GET", self.bucket, path, query=_version(version))
+        parsed, bucket = await self.local.admit(self.requester, request)
+        file, metadata = await self.local.gateway.objects.find(bucket, parsed.key, version)
+        access.check(file.attr, bucket.principal.caller, access.READ)
+        return file.attr, metadata
 
     async def write(self, path: str, body: Body, kind: str, *, replace: bool) -> str:
         """Store an object with a media type, and return its ETag; durable on return."""

@@ -43,6 +43,8 @@ from cfs.fs.gateway.s3.auth.sessions import TemporaryKey, secret_of
 from cfs.fs.gateway.s3.auth.signature import EXPIRES_S_MAX
 from cfs.fs.gateway.s3.objects.keys import KEY_BYTES_MAX
 from cfs.fs.gateway.s3.objects.listing import KEYS_MAX
+from cfs.fs.gateway.s3.objects.metadata import key_digest
+from cfs.fs.gateway.s3.objects.tree import retry_on_enoent
 from cfs.fs.gateway.s3.protocol.errors import translated
 from cfs.fs.gateway.s3.protocol.request import key_of
 from cfs.fs.local_s3.buckets import volume_number
@@ -364,7 +366,8 @@ async def get_link_limit(call: UserCall, _request: Input) -> LinkLimit:
 async def create_link(call: UserCall, request: NewLink) -> Link:
     """Make a link with which anybody can download a file, for up to 7 days.
 
-    It has the access that the user has when it is opened, and ends with the key or the token.
+    It has the access that the user has when it is opened, and ends with the key or the token. It
+    follows its owner's new uploads to the same key, but no file that is renamed to its path.
     """
     holder, expires_ms = call.holder, call.cluster.now_ms() + request.valid_s * 1000
     if expires_ms > _ends_ms(holder):
@@ -373,7 +376,7 @@ async def create_link(call: UserCall, request: NewLink) -> Link:
             "that lasts longer"
         )
     async with _audited(call, "file_link", request), _bucket(call, request) as objects:
-        await objects.read(request.path, request.version, {}, "HEAD")
+        attr, _ = await retry_on_enoent(partial(objects.describe, request.path, request.version))
     key, is_key = objects.requester.key, isinstance(holder, Key)
     ticket = tickets.Ticket(
         holder=_name_in_ticket(holder),
@@ -382,6 +385,8 @@ async def create_link(call: UserCall, request: NewLink) -> Link:
         bucket=request.bucket,
         path=key_of(request.path),
         version=request.version,
+        ino=attr.ino,
+        uid=attr.uid,
     )
     secret = secret_of(key) if is_key else await _volume_secret(call.cluster, key.volume)
     assert secret is not None
@@ -403,7 +408,11 @@ async def follow_link(visit: Visit, request: SharedFile) -> Response:
     if not path or not ticket.bucket:  # only the holder of the key can have signed this
         raise BadRequest(403, "the link names no file; ask for a new one")
     async with _open(visit, key, ticket.bucket) as objects:
-        return await _send_file(visit, objects, path, ticket.version)
+        attr, metadata = await retry_on_enoent(partial(objects.describe, path, ticket.version))
+        is_upload = metadata.key == key_digest(ticket.bucket, ticket.path)
+        if ticket.ino not in {0, attr.ino} and not (is_upload and attr.uid == ticket.uid):
+            raise BadRequest(404, "another file has taken this file's name; ask for a new link")
+        return await _send_file(visit, objects, path, ticket.version, metadata.etag)
 
 
 def _ends_ms(holder: Key | admin.ApiToken) -> int:
@@ -451,8 +460,11 @@ async def _volume_secret(cluster: Cluster, volume: int) -> bytes | None:
     return keys[max(versions)] if versions else None
 
 
-async def _send_file(visit: Visit, objects: Objects, path: str, version: str) -> Response:
-    response = await objects.read(path, version, _headers(visit, _SELECT_BYTES))
+async def _send_file(
+    visit: Visit, objects: Objects, path: str, version: str, etag: str = ""
+) -> Response:
+    condition = {"if-match": f'"{etag}"'} if etag else {}
+    response = await objects.read(path, version, _headers(visit, _SELECT_BYTES) | condition)
     if isinstance(response.body, AsyncGenerator):
         response.body = await visit.cluster.s3.kept_open(response.body)
     name = quote(key_of(path.rstrip("/").rpartition("/")[2]), safe="")
