@@ -27,6 +27,7 @@ from cfs.fs.gateway.s3.objects.versions import (
     is_taken,
     position_of,
 )
+from cfs.fs.gateway.s3.objects.walk import common_prefix
 from cfs.fs.gateway.s3.protocol.conditions import xml_date
 from cfs.fs.gateway.s3.protocol.documents import Content
 from cfs.fs.gateway.s3.protocol.errors import S3Error
@@ -98,7 +99,8 @@ class VersionOperations:
         `after` is the position or the id of the version at which the previous page ended.
         """
         results: list[Version | bytes] = []
-        if after and query.after.startswith(query.prefix) and query.limit:
+        is_folded = common_prefix(query.after, query.prefix, query.delimiter)
+        if after and query.after.startswith(query.prefix) and query.limit and not is_folded:
             results += await self._rest_of(bucket, query.after, after, query.limit + 1)
         while query.limit and len(results) <= query.limit:
             page = await self._lister.page(

@@ -47,7 +47,8 @@ class ListQuery(NamedTuple):
     after: bytes = b""
     """The key or common prefix after which an S3 listing starts.
 
-    All keys under a common prefix are skipped.
+    All keys under its common prefix are skipped, as in AWS. A user who may list only this level
+    could otherwise find out the keys below it.
     """
     limit: int = KEYS_MAX
     continued: bool = False
@@ -117,10 +118,8 @@ class Walk:
         self._floor = query.prefix
         """The lower bound for the remaining keys of the S3 listing."""
         if query.after:
-            is_common_prefix = (
-                common_prefix(query.after, query.prefix, query.delimiter) == query.after
-            )
-            self._floor = max(query.prefix, query.after + (LAST if is_common_prefix else b"\0"))
+            folded = common_prefix(query.after, query.prefix, query.delimiter)
+            self._floor = max(query.prefix, folded + LAST if folded else query.after + b"\0")
         self._heap: list[tuple[bytes, int, int, _Cursor]] = []
         self._ranks = itertools.count()
         self._has_legacy = False

@@ -78,6 +78,21 @@ def test_start_after(s3, filled):
             assert listed == expected(prefix, "", after), (after, prefix)
 
 
+def test_a_marker_reveals_nothing_below_a_common_prefix(s3, bucket):
+    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    keys = "ann/x", "bob/secret", "bob/secret", "carl/x"
+    ids = [s3.put_object(Bucket=bucket, Key=key)["VersionId"] for key in keys]
+    top = {"Bucket": bucket, "Delimiter": "/"}
+    for after in ("bob/", "bob/a", "bob/secret", "bob/z"):
+        for page in (
+            s3.list_objects_v2(**top, StartAfter=after),
+            s3.list_objects(**top, Marker=after),
+            s3.list_object_versions(**top, KeyMarker=after, VersionIdMarker=ids[2]),
+        ):
+            assert (page["CommonPrefixes"], page.get("Versions")) == ([{"Prefix": "carl/"}], None)
+    assert len(s3.list_objects_v2(**top, StartAfter="bob")["CommonPrefixes"]) == 2
+
+
 def test_a_directory_larger_than_a_window(s3, served, bucket, monkeypatch):
     monkeypatch.setattr(order, "WINDOW_NAMES", 10)
     monkeypatch.setattr(order, "SMALL_NAMES", 5)
