@@ -140,6 +140,8 @@ def _import_users(
     tally.counts.users, tally.counts.keys = imported.users, imported.keys
     for name in imported.removed:
         tally.report("removed", name)
+    for message in imported.notes:
+        tally.report("note", message)
     for message in imported.renamed:
         tally.omit(message)
     for message in imported.failures:

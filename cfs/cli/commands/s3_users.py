@@ -49,7 +49,7 @@ def add_user(
         str, typer.Option(help="The local user or uid whose files it has. Default: a new uid.")
     ] = "",
     owner: Annotated[
-        str, typer.Option(help="Let policies open only this local user's or uid's buckets.")
+        str, typer.Option(help="Confine it to this local user's or uid's private buckets.")
     ] = "",
     volume: Volume = "",
     directory: Administrator = ADMIN,

@@ -176,7 +176,7 @@ class S3UserList(Request[S3Users], frozen=True, kw_only=True):
 
 
 class S3UsersImported(S3Change, frozen=True, kw_only=True):
-    """The outcome of an import. The last three fields have sentences for the operator."""
+    """The outcome of an import. From `removed` on, the fields have text for the operator."""
 
     users: int
     keys: int
@@ -185,6 +185,7 @@ class S3UsersImported(S3Change, frozen=True, kw_only=True):
     removed: tuple[str, ...]
     renamed: tuple[str, ...]
     failures: tuple[str, ...]
+    notes: tuple[str, ...] = ()
 
 
 class S3UsersImport(Request[S3UsersImported], frozen=True, kw_only=True):

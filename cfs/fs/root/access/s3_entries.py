@@ -59,7 +59,7 @@ def packed(document: str, title: str = "the policy") -> str:
 
 def check_new_key(key: Key, keys: Iterable[Key], users: Iterable[User]) -> None:
     """Refuse a key whose id is taken, or that a policy could mistake for another user."""
-    if _is_uid(key.access) and int(key.access) != key.uid:
+    if _is_uid(key.access) and int(key.access) != key.uid and not key.s3_user:
         raise Refused(f"policies would take the access key {key.access} for a uid; use another id")
     for other in keys:
         if other.access == key.access:
@@ -85,7 +85,7 @@ def check_new_key(key: Key, keys: Iterable[Key], users: Iterable[User]) -> None:
 
 def check_new_user(user: User, keys: Iterable[Key], users: Iterable[User]) -> None:
     """Refuse a user whose name or uid a policy could mistake for another's. Raises Malformed."""
-    if not _PRINCIPAL.fullmatch(user.name) or _is_uid(user.name):
+    if not _PRINCIPAL.fullmatch(user.name) or (_is_uid(user.name) and not user.origin):
         raise Malformed(
             f"{user.name!r} cannot name a user: use up to 128 letters, digits and characters of "
             ". _ - + @ ~, and not only a number"

@@ -40,6 +40,7 @@ class Import:
         self._volume = 0
         self._renamed: list[str] = []
         self._failures: list[str] = []
+        self._notes: list[str] = []
 
     def apply(self, access: Access, volume: int) -> Access:
         """Return the table after the import. Raises Malformed, Refused for the root user's key."""
@@ -76,6 +77,7 @@ class Import:
             ),
             renamed=tuple(self._renamed),
             failures=tuple(self._failures),
+            notes=tuple(self._notes),
         )
 
     def _names(
@@ -162,6 +164,10 @@ class Import:
             if not (key.s3_user and key.volume == self._volume and key.user in ended)
         ]
         had = {key.access: key for key in self._before.keys}
+        passwords = (new for new in self._request.keys if new.s3_user and new.access == new.user)
+        renewed = {new.user for new in passwords if had.get(new.access, new).secret != new.secret}
+        renewed.intersection_update(holders)
+        keys = [self._suspended(key, renewed) for key in keys]
         if (root := had.get(self._root.access)) and root.uid != self._root.uid:
             raise Refused(
                 f"the access key {root.access} acts as user {root.uid}; repeat the first pass's "
@@ -178,6 +184,16 @@ class Import:
                 claims.add(key)
                 keys.append(key)
         return tuple(keys)
+
+    def _suspended(self, key: Key, renewed: set[str]) -> Key:
+        """Disable a key from CFS if its user may have been replaced: MinIO's export has no ids."""
+        if not (key.enabled and key.s3_user and key.volume == self._volume and key.user in renewed):
+            return key
+        self._notes.append(
+            f"access key {key.access} is disabled, because its user {key.user} has a new password "
+            f"in MinIO; if that is the same person, run cfs s3 key set {key.access} --enable"
+        )
+        return replace(key, enabled=False)
 
     def _key(self, new: Key, user: User | None, old: Key | None) -> Key:
         s3_entries.check_key(new.access, new.secret)

@@ -7,6 +7,7 @@ from cfs.core.api import admin
 from cfs.core.api.s3 import Access, Key
 from cfs.core.api.s3_users import UIDS, Group, Policy, User, active_users
 from cfs.core.errors import Refused
+from cfs.fs.gateway.s3.auth.users import names_of
 from cfs.fs.root.access import s3_entries
 from cfs.fs.root.access.s3_import import Import
 from tests.unit.fs.root.fakes import SeededEntropy
@@ -57,6 +58,22 @@ def test_a_new_secret_ends_only_the_sessions_of_its_key():
     first, _ = run(Access())
     changed = replace(MINIO, keys=(*MINIO.keys[:3], key("bob", secret="another secret")))
     assert [one.created_ms for one in run(first, changed, now_ms=2)[0].keys] == [1, 1, 1, 2]
+
+
+def test_a_key_from_cfs_is_disabled_when_its_user_may_be_another_person():
+    first, _ = run(Access())
+    made = (key(f"of-{user.name}", user.name, user.uid) for user in first.users)
+    changed = replace(MINIO, keys=(*MINIO.keys[:3], key("bob", secret="another secret")))
+    after, outcome = run(replace(first, keys=(*first.keys, *made)), changed)
+    assert [one.access for one in after.keys if not one.enabled] == ["of-bob"]
+    assert ["of-bob --enable" in note for note in outcome.notes] == [True]
+
+
+def test_a_user_whose_name_is_a_number_is_not_taken_for_that_uid():
+    numeric = replace(WITHOUT_ANN, keys=(ROOT, key("12345")), users=(User(name="12345"),))
+    after, outcome = run(Access(), numeric)
+    assert (outcome.failures, outcome.keys) == ((), 2)
+    assert names_of(after.keys[1], after) == {str(after.users[0].uid)}
 
 
 def test_the_keys_of_an_import_without_users_are_converted():

@@ -55,6 +55,10 @@ class Admitted(Bucket):
         is_private = self.private or bool(self.settings.ownership)
         return is_private and user.owner in {None, self.attr.uid}
 
+    def is_closed_to(self, user: User) -> bool:
+        """Return whether an S3 user's policies allow nothing here, because of its `owner`."""
+        return user.owner is not None and self.attr.uid != user.uid and not self.is_open_to(user)
+
     @property
     def has_acls(self) -> bool:
         """Whether S3 ACLs are enabled for the bucket."""

@@ -145,6 +145,8 @@ class Authorization:
             raise S3Error("AccessDenied", f"bucket {name} does not belong to the expected owner")
         if not intent.action:
             return bucket
+        if allowed and intent.user and bucket.is_closed_to(access.holder_of(intent.user).user):
+            allowed = set()
         permission = evaluation.of_bucket(name, bucket.settings, access, intent, allowed)
         admitted = await self._admit(bucket, access, intent, permission)
         if any(definition.path and definition.name == name for definition in access.buckets):
@@ -216,6 +218,8 @@ class _Decision:
         elif not self._is_trusted:
             resource, needed = policy.resource_of(bucket.name, intent.key), sorted(intent.needed)
             message = evaluation.unpermitted(intent.user, " and ".join(needed), resource)
+            if bucket.is_closed_to(user := self._access.holder_of(intent.user).user):
+                message += f" (its own apply only in the private buckets of uid {user.owner})"
         else:
             message = f"user {intent.user.user} may not {intent.action} in bucket {bucket.name}"
             if intent.user.s3_user:

@@ -26,6 +26,13 @@ def names_of(key: Key, access: Access) -> set[str]:
     """Return every principal that stands for the holder of an access key.
 
     The names on the user's other keys count too: a key made by uid must not escape a Deny by name.
+    A number always stands for a uid, even if an S3 user or its key has it as a name.
     """
-    aliases = {other.user for other in access.keys if other.uid == key.uid}
-    return {key.access, key.user, str(key.uid), *aliases}
+    same = (other for other in (key, *access.keys) if other.uid == key.uid)
+    named = [(key.access, key), *((other.user, other) for other in same)]
+    return {str(key.uid), *(name for name, of in named if not (of.s3_user and _is_uid(name)))}
+
+
+def _is_uid(name: str) -> bool:
+    number = read_decimal(name)
+    return number is not None and number <= UID_MAX

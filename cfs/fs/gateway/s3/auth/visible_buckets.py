@@ -58,12 +58,15 @@ class VisibleBuckets:
     async def _reached(self, key: Key, access: Namespace) -> list[Listed]:
         """Return the buckets that a key could list if its own policies allowed everything."""
         if key.s3_user:
-            caller = principal_of(key).caller
+            caller, owner = principal_of(key).caller, access.holder_of(key).user.owner
             assert caller is not None
             return [
                 one
                 for one in await self._buckets.all(access, set(key.grants))
-                if permits(one.attr, caller, READ | SEARCH)
+                if (
+                    (owner is None or one.attr.uid == key.uid)
+                    and permits(one.attr, caller, READ | SEARCH)
+                )
                 or await self.is_opened(key, access, one.name, "ListBucket")
             ]
         found: dict[str, Listed] = {}

@@ -100,7 +100,8 @@ def bucket_policy(bucket: str, text: str, omit: Omit) -> BucketPolicy:
     if not statements:
         return BucketPolicy("", anonymous_only=False)
     parsed = policy.parse_policy(text, bucket)
-    return BucketPolicy(text, any(not one.allows or one.principals != ("*",) for one in parsed))
+    names_users = USER in text.lower() or any(one.principals != ("*",) for one in parsed)
+    return BucketPolicy(text, names_users or not all(one.allows for one in parsed))
 
 
 def _evaluable(

@@ -18,6 +18,7 @@ from cfs.fs.gateway.s3.objects.settings import BucketConfiguration
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 
 TAGGED = {"StringEquals": {"s3:ExistingObjectTag/public": "yes"}}
+NAMED = {"StringEquals": {"aws:username": "ann"}}
 ANN = Key(access="ann", secret="", user="ann", uid=7, gid=7)
 REQUESTS = {
     "list": ("ListBucket", b"", ""),
@@ -98,6 +99,13 @@ FOR_ANN = public("Allow", "PutObject", "photos/*", Principal={"AWS": ["ann"]})
     [
         ([], "list get own", "list get own", True, False),
         ([public("Deny", "GetObject", "photos/x")], "list own", "", True, False),
+        (
+            [public("Allow", "PutObject", "photos/*", Condition=NAMED)],
+            "list get own",
+            "",
+            True,
+            False,
+        ),
         ([FOR_ANN], "list get own", "", True, False),
         ([public("Allow", "Put* List*", "photos/*")], "list get own put", None, True, True),
         ([public("Deny", "List*", "photos/*")], "get own", "", False, False),

@@ -222,7 +222,14 @@ def test_a_user_with_an_owner_reaches_and_creates_only_that_owners_buckets(sts):
         sts.change("/", mode=0o777)
     assert not may(sts.eve.get_object, anns, "f")
     assert outcome(sts.eve.create_bucket, Bucket=anns) == "BucketAlreadyExists"
-    assert anns not in str(sts.eve.list_buckets()["Buckets"])
+    shared, own = directory(sts, 0o777), directory(sts, 0o755)
+    sts.change(f"/{own}", uid=EVE.uid)
+    assert "only in the private buckets" in refusal(sts.eve.get_object, Bucket=shared, Key="f")
+    assert [may(sts.eve.put_object, name, "new") for name in (shared, own)] == [False, True]
+    listed = {bucket["Name"] for bucket in sts.eve.list_buckets()["Buckets"]}
+    assert listed & {anns, shared, own} == {own}
+    sts.allow(anns, {"AWS": "eve"}, "s3:GetObject")
+    assert may(sts.eve.get_object, anns, "f")
 
 
 def test_a_users_bucket_policy_works_without_a_key_of_the_owner_and_takes_no_right(sts):
