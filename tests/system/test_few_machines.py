@@ -245,6 +245,42 @@ def test_changes_wait_and_reads_go_on_while_the_mirror_has_no_disk(tmp_path, new
         assert (cluster.mount / "new").read_text() == SECRET
 
 
+@pytest.mark.acceptance
+def test_one_of_two_metadata_nodes_is_restored_without_proof_and_heals_its_key(tmp_path, new_disk):
+    disks = [new_disk() for _ in range(2)]
+    with running(tmp_path, "--meta", 2, *OPTIONS[2:], *as_options(disks)) as cluster:
+        wait_for_mirror(cluster, 2)
+        write_durably(cluster.mount / "file", SECRET.encode())
+        meta, home = cluster.state / "meta2", NodeDirectory(cluster.state / "meta1")
+        kill(cluster, "meta2")
+        key = meta.rename(tmp_path / "old") / "master.key"
+        place = (
+            "--dir",
+            meta,
+            "--master-key",
+            key,
+            "--node",
+            NodeDirectory(key.parent).membership().node_id,
+        )
+        lost = ("--disk", disks[0], "--lost-disk", disks[1], "--accept-loss")
+        assert "supply any later changes" in cfs("node", "restore-meta", *place, *lost).stdout
+        start(cluster, "meta2")
+        write_durably(cluster.mount / "second", SECRET.encode())
+        wait_for_mirror(cluster, 2)
+
+        kill(cluster, "meta2")
+        NodeDirectory(meta).write_master_key(bytes(32))
+        start(cluster, "meta2")
+        until(
+            lambda: NodeDirectory(meta).master_key() == home.master_key(),
+            seconds=WAIT_S,
+            what="the key",
+        )
+        assert NodeDirectory(meta).session_key() == home.session_key()
+        wait_for_mirror(cluster, 2)
+        assert (cluster.mount / "file").read_text() == SECRET
+
+
 def damage(path, text):
     """Flip a bit in every occurrence of a text, in place."""
     with path.open("r+b", buffering=0) as file:
