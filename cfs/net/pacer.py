@@ -34,16 +34,20 @@ LEEWAY_S = 2.0
 
 They cannot ignore it altogether, because their replies carry small files.
 """
+STATE_BYTES = 16
+_RATE, _PAID_AT = 0, 1
 _EPSILON_S = 1e-6
 
 
 class TokenBucket:
-    """A token bucket that serves its waiters in order. A `rate` of 0 is unlimited."""
+    """A token bucket that serves its waiters in order. A `rate` of 0 is unlimited.
 
-    def __init__(self) -> None:
-        self.rate = 0.0
-        self._owed = 0.0
-        self._at = 0.0
+    `state` holds two doubles: the rate, and the time at which all work is paid for. Processes with
+    one clock can share it. They take no lock, so a rare simultaneous charge is lost.
+    """
+
+    def __init__(self, state: memoryview[float] | None = None) -> None:
+        self._state = state or memoryview(bytearray(STATE_BYTES)).cast("d")
         self._waiters: dict[object, trio.CancelScope] = {}
         self.waited_at = -math.inf
         """When the last wait ended."""
@@ -53,12 +57,14 @@ class TokenBucket:
         """The number of tasks that wait."""
         return len(self._waiters)
 
+    @property
+    def rate(self) -> float:
+        """The amount of work for each second."""
+        return self._state[_RATE]
+
     def owed_s(self) -> float:
         """Return the time that the rate takes to pay for all work so far."""
-        now = trio.current_time()
-        self._owed = max(0.0, self._owed - (now - self._at) * self.rate) if self.rate else 0.0
-        self._at = now
-        return self._owed / self.rate if self.rate else 0.0
+        return max(0.0, self._state[_PAID_AT] - trio.current_time()) if self.rate else 0.0
 
     def is_open(self) -> bool:
         """Return whether work may start now."""
@@ -66,13 +72,16 @@ class TokenBucket:
 
     def charge(self, amount: int) -> None:
         """Count work without waiting."""
-        self.owed_s()
-        self._owed += amount
+        if rate := self.rate:
+            now = trio.current_time()
+            self._state[_PAID_AT] = max(self._state[_PAID_AT], now) + amount / rate
 
     def set(self, rate: float) -> None:
         """Change the rate; `wake` applies it to the tasks that wait."""
-        self.owed_s()
-        self.rate = rate
+        if rate != self.rate:
+            owed = self.owed_s() * self.rate
+            self._state[_PAID_AT] = trio.current_time() + (owed / rate if rate else 0.0)
+            self._state[_RATE] = rate
 
     def wake(self) -> None:
         """Make all waiters check again."""

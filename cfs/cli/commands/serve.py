@@ -28,6 +28,7 @@ from cfs.fs.membership.process_directory import ProcessDirectory
 from cfs.fs.node import processes
 from cfs.fs.node.cache_settings import CacheSettings
 from cfs.fs.node.capabilities import drop_network_capabilities
+from cfs.fs.node.children import exit_with_main_process
 from cfs.fs.node.crash import allow_crash
 from cfs.fs.node.malloc import METADATA
 from cfs.fs.node.process import Process, configuration_of, run_until_signal
@@ -39,11 +40,30 @@ if TYPE_CHECKING:
     from cfs.fs.node.configuration import Configuration
     from cfs.fs.node.gateway_node import Builder
     from cfs.fs.node.meta_node import MetaNode
+    from cfs.fs.node.s3_service import Endpoint
     from cfs.fs.node.storage_node import StorageNode
 
 app = typer.Typer(help="Run a node or gateway in the foreground.", no_args_is_help=True)
 
 Directory = Annotated[Path, typer.Option("--dir", help="The node's directory.")]
+Certificate = Annotated[
+    Path | None, typer.Option(help="Serve HTTPS with this PEM certificate; see also --key.")
+]
+CertificateKey = Annotated[Path | None, typer.Option(help="PEM file with the certificate's key.")]
+TrustedProxy = Annotated[
+    list[str] | None,
+    typer.Option(
+        help="Address or network of a load balancer whose X-Forwarded-For and "
+        "X-Forwarded-Proto headers are trusted. Repeatable."
+    ),
+]
+S3Processes = Annotated[
+    int, typer.Option(min=1, max=64, help="Serve S3 with this many processes, for more cores.")
+]
+ChildNumber = Annotated[int, typer.Option(hidden=True, help="Run as this child of a gateway.")]
+SharedRates = Annotated[
+    int, typer.Option(hidden=True, help="The inherited file of the volumes' limits.")
+]
 
 
 @app.command()
@@ -76,7 +96,7 @@ def _shard_process(directory: Path, *, send_metrics: bool) -> None:
     node_directory = ProcessDirectory(directory.parent.parent, int(directory.name))
     module = importlib.import_module("cfs.fs.node.shard_process")
     ports = module.ShardPorts(node_directory)
-    module.exit_with_main_process()
+    exit_with_main_process()
     build = partial(module.ShardProcess, node_directory.main.path, ports, send_metrics=send_metrics)
     _run_meta(directory, build, configuration=ports.configuration)
 
@@ -160,10 +180,8 @@ def gateway(
         bool, typer.Option("--smb", help="Serve SMB3 with Samba. Needs root.")
     ] = False,
     smb_listen: Annotated[str, typer.Option(help="IP:PORT for SMB. Default: :445.")] = "",
-    certificate: Annotated[
-        Path | None, typer.Option(help="Serve HTTPS with this PEM certificate; see also --key.")
-    ] = None,
-    key: Annotated[Path | None, typer.Option(help="PEM file with the certificate's key.")] = None,
+    certificate: Certificate = None,
+    key: CertificateKey = None,
     https: Annotated[  # noqa: FBT002
         bool, typer.Option("--https", help="Serve HTTPS with a certificate from the cluster's CA.")
     ] = False,
@@ -171,16 +189,13 @@ def gateway(
         list[str] | None,
         typer.Option(help="Domain for virtual-hosted buckets (BUCKET.DOMAIN). Repeatable."),
     ] = None,
-    trusted_proxy: Annotated[
-        list[str] | None,
-        typer.Option(
-            help="Address or network of a load balancer whose X-Forwarded-For and "
-            "X-Forwarded-Proto headers are trusted. Repeatable."
-        ),
-    ] = None,
+    trusted_proxy: TrustedProxy = None,
+    s3_processes: S3Processes = 1,
     metrics: Metrics = "",
     cache_dir: CacheDir = "",
     cache_size: CacheSize = "",
+    s3_process: ChildNumber = 0,
+    shared_rates: SharedRates = 0,
 ) -> None:
     """Run a gateway for any of S3, NFS and SMB.
 
@@ -189,23 +204,27 @@ def gateway(
     """
     if not (nfs or smb):  # S3 has no service addresses
         drop_network_capabilities()
+    cache = CacheSettings.parse(cache_dir, cache_size)
     builders: list[Builder] = []
     if s3:
-        builders.append(_s3(s3, certificate, key, domain, trusted_proxy, https=https))
+        endpoint, words = _s3(s3, certificate, key, domain, trusted_proxy, https=https)
+        if s3_process:
+            child = importlib.import_module("cfs.fs.node.s3_process")
+            run_child = partial(child.run, number=s3_process, rates=shared_rates)
+            run_child(directory, endpoint, cache, send_metrics=bool(metrics))
+            return
+        words = ["serve", "gateway", "--dir", str(directory.absolute()), *words, *cache.words()]
+        build = importlib.import_module("cfs.fs.node.s3_service").build_s3
+        builders.append(partial(build, endpoint=endpoint, processes=s3_processes, arguments=words))
     elif certificate or key or https or domain or trusted_proxy:
         raise ConfigurationError("the HTTPS, domain and proxy options apply to S3; add --s3")
-    if nfs:
-        builders.append(_nfs(nfs_listen or ":2049", portmapper=not no_portmapper))
-    elif nfs_listen or no_portmapper:
-        raise ConfigurationError("--nfs-listen and --no-portmapper apply to NFS; add --nfs")
-    if smb:
-        service = importlib.import_module("cfs.fs.node.smb_service")
-        builders.append(service.SmbBuilder(smb_listen or ":445"))
-    elif smb_listen:
-        raise ConfigurationError("--smb-listen applies to SMB; add --smb")
+    elif s3_processes > 1:
+        raise ConfigurationError("--s3-processes applies to S3; add --s3")
+    builders += _file_protocols(
+        nfs_listen, smb_listen, nfs=nfs, smb=smb, no_portmapper=no_portmapper
+    )
     if not builders:
         raise ConfigurationError("the gateway has no protocol to serve; add --s3, --nfs or --smb")
-    cache = CacheSettings.parse(cache_dir, cache_size)
     _require(directory, "gateway", "client")
     node = importlib.import_module("cfs.fs.node.gateway_node")
 
@@ -223,10 +242,8 @@ def console(
     listen: Annotated[
         str, typer.Option(help="HOST:PORT, or :PORT for all addresses.")
     ] = "127.0.0.1:7480",
-    certificate: Annotated[
-        Path | None, typer.Option(help="Serve HTTPS with this PEM certificate; see also --key.")
-    ] = None,
-    key: Annotated[Path | None, typer.Option(help="PEM file with the certificate's key.")] = None,
+    certificate: Certificate = None,
+    key: CertificateKey = None,
     domain: Annotated[
         list[str] | None,
         typer.Option(help="A further host name under which users reach it. Repeatable."),
@@ -263,6 +280,22 @@ app.command()(csi_node)
 app.command()(csi_mounts)
 
 
+def _file_protocols(
+    nfs_listen: str, smb_listen: str, *, nfs: bool, smb: bool, no_portmapper: bool
+) -> list[Builder]:
+    builders = []
+    if nfs:
+        builders.append(_nfs(nfs_listen or ":2049", portmapper=not no_portmapper))
+    elif nfs_listen or no_portmapper:
+        raise ConfigurationError("--nfs-listen and --no-portmapper apply to NFS; add --nfs")
+    if smb:
+        service = importlib.import_module("cfs.fs.node.smb_service")
+        builders.append(service.SmbBuilder(smb_listen or ":445"))
+    elif smb_listen:
+        raise ConfigurationError("--smb-listen applies to SMB; add --smb")
+    return builders
+
+
 def _nfs(listen: str, *, portmapper: bool) -> Builder:
     host, port = parse_address(listen)
     build = importlib.import_module("cfs.fs.node.nfs_service").build
@@ -277,7 +310,8 @@ def _s3(
     trusted_proxy: list[str] | None,
     *,
     https: bool,
-) -> Builder:
+) -> tuple[Endpoint, list[str]]:
+    """Return the S3 endpoint of these options, and the options again for a child process."""
     if https and certificate is not None:
         raise ConfigurationError("--https and --certificate exclude each other; omit one")
     host, port = parse_address(listen)
@@ -291,7 +325,11 @@ def _s3(
     endpoint = service.Endpoint(
         host=host, port=port, domains=domains, tls=tls, https=https, proxies=proxies
     )
-    return partial(service.build_s3, endpoint=endpoint)
+    words = [f"--s3={listen}", *(["--https"] if https else [])]
+    files = {"--certificate": certificate, "--key": key}
+    words += [f"{option}={path.absolute()}" for option, path in files.items() if path]
+    words += [f"--domain={name}" for name in domains]
+    return endpoint, words + [f"--trusted-proxy={network}" for network in proxies]
 
 
 def _read(certificate: Path, key: Path | None) -> FileCertificate:

@@ -6,10 +6,13 @@ Servers enforce these limits only for tenants, because a gateway's connections c
 
 from __future__ import annotations
 
+import mmap
+import os
 from collections.abc import Mapping
 
 from cfs.core.api.volumes import Limits
-from cfs.net.pacer import TokenBucket
+from cfs.core.ids import ALL_VOLUMES
+from cfs.net.pacer import STATE_BYTES, TokenBucket
 
 WAITING_MAX = 48
 """The most waiting requests of one volume; more than one NFS connection can have in progress."""
@@ -17,10 +20,20 @@ ALL_WAITING_MAX = 256
 """From this many waiting requests on, each volume gets only one more."""
 
 
-class VolumeRates:
-    """The limits of one process, by volume number. A volume without limits costs one lookup."""
+def create_shared() -> int:
+    """Return the descriptor of a sparse file in memory, through which processes share limits."""
+    descriptor = os.memfd_create("cfs-volume-rates")
+    os.ftruncate(descriptor, 2 * ALL_VOLUMES * STATE_BYTES)
+    return descriptor
 
-    def __init__(self) -> None:
+
+class VolumeRates:
+    """The limits of one gateway, by volume number. A volume without limits costs one lookup."""
+
+    def __init__(self, shared: int | None = None) -> None:
+        self.shared = shared
+        """The descriptor from `create_shared`, if any."""
+        self._states = None if shared is None else memoryview(mmap.mmap(shared, 0))
         self._operations: dict[int, TokenBucket] = {}
         self._bytes: dict[int, TokenBucket] = {}
         self._waiting = 0
@@ -37,8 +50,8 @@ class VolumeRates:
 
     def set_limits(self, limits: Mapping[int, Limits]) -> None:
         """Replace the limits, also for the requests that are waiting."""
-        _update(self._operations, {n: one.operations_per_s for n, one in limits.items()})
-        _update(self._bytes, {n: one.bytes_per_s for n, one in limits.items()})
+        self._update(self._operations, {n: one.operations_per_s for n, one in limits.items()})
+        self._update(self._bytes, {n: one.bytes_per_s for n, one in limits.items()})
 
     def has_bandwidth_limit(self, volume: int) -> bool:
         """Return whether the bytes of a volume must be counted."""
@@ -74,6 +87,17 @@ class VolumeRates:
         if (pace := self._bytes.get(volume)) is not None:
             pace.charge(count)
 
+    def _update(self, paces: dict[int, TokenBucket], wanted: Mapping[int, int]) -> None:
+        for volume in paces.keys() | {volume for volume, rate in wanted.items() if rate}:
+            at, state = (2 * volume + (paces is self._bytes)) * STATE_BYTES, None
+            if self._states is not None:
+                state = self._states[at : at + STATE_BYTES].cast("d")
+            pace = paces.setdefault(volume, TokenBucket(state))
+            pace.set(wanted.get(volume, 0))
+            pace.wake()
+            if not wanted.get(volume):
+                del paces[volume]
+
     async def _spend(self, pace: TokenBucket | None, amount: int) -> None:
         if pace is not None:
             self._waiting += 1
@@ -89,12 +113,3 @@ def _try(pace: TokenBucket | None, amount: int) -> bool:
     if is_free := not pace.waiters and pace.is_open():
         pace.charge(amount)
     return is_free
-
-
-def _update(paces: dict[int, TokenBucket], wanted: Mapping[int, int]) -> None:
-    for volume in paces.keys() | {volume for volume, rate in wanted.items() if rate}:
-        pace = paces.setdefault(volume, TokenBucket())
-        pace.set(wanted.get(volume, 0))
-        pace.wake()
-        if not pace.rate:
-            del paces[volume]

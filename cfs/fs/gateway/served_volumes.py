@@ -19,8 +19,10 @@ POLL_S = 1.0
 class ServedVolumes:
     """The volumes that a gateway can serve besides the default one; none without `fetch`."""
 
-    def __init__(self, fetch: Callable[[], Awaitable[Volumes]] | None = None) -> None:
-        self._rates = VolumeRates()
+    def __init__(
+        self, fetch: Callable[[], Awaitable[Volumes]] | None = None, shared: int | None = None
+    ) -> None:
+        self.rates = VolumeRates(shared)
         self._fetch = fetch
         self._epoch = 0
         self._by_number: dict[int, Volume] = {}
@@ -31,7 +33,7 @@ class ServedVolumes:
 
         No name or link then leads from one volume to another; protocols start at `Volume.root`.
         """
-        files.client.volume_rates, files.client.reaches_volumes = self._rates, False
+        files.client.volume_rates, files.client.reaches_volumes = self.rates, False
 
     def get(self, number: int) -> Volume | None:
         """Return a volume that is ready, or None."""
@@ -60,4 +62,4 @@ class ServedVolumes:
             table = await self._fetch()
             self._epoch = table.epoch
             self._by_number = {v.number: v for v in table.volumes if v.phase == Phase.READY}
-            self._rates.set_limits({n: volume.limits for n, volume in self._by_number.items()})
+            self.rates.set_limits({n: volume.limits for n, volume in self._by_number.items()})

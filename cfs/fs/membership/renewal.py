@@ -28,6 +28,7 @@ from cfs.net.ports import Threads, WallClock
 from cfs.net.workers import Worker
 
 POLL_S = 2.0
+FOLLOW_S = 1.0
 RETRY_S = 5.0
 COMPARE_S = 3600.0
 """Interval between queries for the cluster's time.
@@ -87,10 +88,33 @@ class Renewal:
             failure_event="certificate_not_renewed",
         )
 
-    async def _due(self, identity: Identity) -> bool:
-        """Return whether half of the certificate's lifetime has passed on the cluster's clock."""
+    async def follow(self, identity: Identity) -> None:
+        """Adopt each identity that the main process stores after this one, until cancelled."""
+
+        async def step() -> None:
+            nonlocal identity
+            new = await self._threads.run(self._node_directory.identity)
+            if (new.certificate, new.ca_bundle) != (identity.certificate, identity.ca_bundle):
+                self._reload(new)
+                identity = new
+            if not self._view.is_node:
+                await self._compare_if_due()
+
+        await run_periodically(
+            step,
+            FOLLOW_S,
+            tolerate=(CfsError, OSError),
+            worker=Worker("certificate"),
+            failure_event="certificate_not_reloaded",
+        )
+
+    async def _compare_if_due(self) -> None:
         if trio.current_time() >= self._compare_at or self._view.time.has_stepped():
             await self._compare()
+
+    async def _due(self, identity: Identity) -> bool:
+        """Return whether half of the certificate's lifetime has passed on the cluster's clock."""
+        await self._compare_if_due()
         if not identity.needs_renewal(self._now_s()):
             return False
         await self._compare()  # this machine's clock may have been set since

@@ -13,6 +13,7 @@ Assembly
     client_node    a client, and `open_files` for Python programs
     gateway_node   a gateway process
     s3_service     the S3 service of a gateway or a mount
+    s3_process     a further S3 process of a gateway
     nfs_service    the NFS service of a gateway
     smb_service    the SMB service of a gateway
     links          the RDMA setting, and the transport that each connection uses
@@ -43,6 +44,8 @@ Configuration
 Process control
     processes      pid files; starting and stopping processes
     last_session   remembers a mount's session across a restart of its machine
+    children       runs the further processes of a node or gateway
+    s3_supervisor  deals a gateway's connections out to its S3 processes
     shard_supervisor  runs the shard processes of a metadata node
     crash          freezes and restarts a node for a drill
     control_groups finds the systemd unit of a process

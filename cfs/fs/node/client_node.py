@@ -62,7 +62,12 @@ class ClientNode:
     """A process that accesses the cluster as a file system client once it is started."""
 
     def __init__(
-        self, directory: Path, *, ports: Ports | None = None, cache: CacheSettings | None = None
+        self,
+        directory: Path,
+        *,
+        ports: Ports | None = None,
+        cache: CacheSettings | None = None,
+        is_child: bool = False,
     ) -> None:
         self.files: Files
         self.has_files = False
@@ -74,7 +79,7 @@ class ClientNode:
         Services that start later register here.
         """
         self.process = Process(
-            directory, handlers=handles(CLIENT_RECALL, self._recall), ports=ports
+            directory, handlers=handles(CLIENT_RECALL, self._recall), ports=ports, is_child=is_child
         )
         self._disk: DiskCache | None = None
         cache = (cache or CacheSettings()).resolve(directory, self.process.configuration.client)
@@ -150,19 +155,21 @@ class ClientNode:
         self, nursery: trio.Nursery, show: Callable[[Page], None], *, timeout_s: float = 0.0
     ) -> None:
         """Serve `/metrics` and `/health` if configured; `show` adds further metrics."""
+        self.collectors.insert(0, show)
+        await self.process.observe(nursery, self.show, self.health_error, timeout_s=timeout_s)
 
-        def show_all(page: Page) -> None:
-            if self.has_files:
-                clients.client(page, self.files, self._others)
-            if self._disk is not None:
-                cache_metrics.show(page, self._disk)
-            for collector in (show, *self.collectors):
-                collector(page)
+    def show(self, page: Page) -> None:
+        """Add the metrics of this process's clients and services to a page."""
+        if self.has_files:
+            clients.client(page, self.files, self._others)
+        if self._disk is not None:
+            cache_metrics.show(page, self._disk)
+        for collector in self.collectors:
+            collector(page)
 
-        def health_error() -> str:
-            return clients.health_error(self.files if self.has_files else None, self._others)
-
-        await self.process.observe(nursery, show_all, health_error, timeout_s=timeout_s)
+    def health_error(self) -> str:
+        """Return why this process's clients are unhealthy, or ""."""
+        return clients.health_error(self.files if self.has_files else None, self._others)
 
     async def _recall(self, context: object, request: Recall, payload: object) -> RecallReply:
         for files in self._others:

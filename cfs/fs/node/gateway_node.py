@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import msgspec
@@ -16,6 +17,7 @@ from cfs.core.api.volumes import Volumes
 from cfs.core.api.workers import for_heartbeat
 from cfs.core.errors import Refused
 from cfs.fs.client.files import Files
+from cfs.fs.client.volume_rates import create_shared
 from cfs.fs.gateway import supervisor
 from cfs.fs.gateway.failover import Failover
 from cfs.fs.gateway.served_volumes import ServedVolumes
@@ -43,6 +45,22 @@ async def serve(
     cache: CacheSettings | None = None,
 ) -> None:
     """Run a gateway until `nursery` is cancelled, then finish requests and store their data."""
+    node = ClientNode(directory, cache=cache)
+    node.process.metrics = metrics or node.process.metrics
+    async with open_gateway(nursery, node, create_shared()) as (own, volumes, stopped):
+        services = [await build(node, own, volumes) for build in builders]
+        await _run_services(node.process, services, stopped)
+
+
+@asynccontextmanager
+async def open_gateway(
+    nursery: trio.Nursery, node: ClientNode, rates: int
+) -> AsyncIterator[tuple[trio.Nursery, ServedVolumes, trio.Event]]:
+    """Start the client of a gateway's process, and store its data after the block.
+
+    Yields a nursery for the client's lifetime, the volumes, and an event. The cancellation of
+    `nursery` only sets that event.
+    """
     stopped = trio.Event()
 
     async def watch() -> None:
@@ -54,19 +72,15 @@ async def serve(
     nursery.start_soon(watch)
     with trio.CancelScope(shield=True):
         async with trio.open_nursery() as own:
-            node = ClientNode(directory, cache=cache)
             node.process.file_clock = node.process.time.latest
-            node.process.metrics = metrics or node.process.metrics
             await node.observe(own, lambda _page: None)
             files = await node.start(own, wait_s=START_S, serves_programs=False)
-            volumes = _volumes_of(node.process, files, own)
-            services = [await build(node, own, volumes) for build in builders]
-            await _run_services(node.process, services, stopped)
+            yield own, _volumes_of(node.process, files, own, rates), stopped
             await files.close()
             own.cancel_scope.cancel()
 
 
-def _volumes_of(process: Process, files: Files, nursery: trio.Nursery) -> ServedVolumes:
+def _volumes_of(process: Process, files: Files, nursery: trio.Nursery, rates: int) -> ServedVolumes:
     """Follow the table of volumes if this gateway may serve them. Raises Refused for a tenant."""
     if process.node_directory.identity().subject.scope.tenant:
         raise Refused(
@@ -74,20 +88,20 @@ def _volumes_of(process: Process, files: Files, nursery: trio.Nursery) -> Served
             "join with the role gateway"
         )
     if process.member.role != Role.GATEWAY or not files.client.reaches_volumes:
-        return ServedVolumes()
-    volumes = all_volumes(process)
+        return ServedVolumes(shared=rates)
+    volumes = all_volumes(process, rates)
     nursery.start_soon(volumes.follow, lambda: process.view.map.volume_epoch)
     return volumes
 
 
-def all_volumes(process: Process) -> ServedVolumes:
+def all_volumes(process: Process, rates: int | None = None) -> ServedVolumes:
     """Return the table of volumes of a gateway or an administrator."""
 
     async def fetch() -> Volumes:
         table: Volumes = await process.leader.call(ROOT_VOLUMES, Empty(), timeout_s=20)
         return table
 
-    return ServedVolumes(fetch)
+    return ServedVolumes(fetch, rates)
 
 
 async def _run_services(process: Process, services: Sequence[Service], stopped: trio.Event) -> None:

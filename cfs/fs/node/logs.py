@@ -122,6 +122,13 @@ class Background(logging.Handler):
                 self._written.set()
 
 
+def forward(lines: str) -> None:
+    """Write the finished lines of a child process to this process's log."""
+    for handler in logging.getLogger().handlers:
+        if isinstance(handler, Background):
+            handler.add(lines, is_due=True)
+
+
 @contextlib.contextmanager
 def _hidden(package: str) -> Iterator[None]:
     """Let imports of a package fail during the block, unless it has been imported already."""

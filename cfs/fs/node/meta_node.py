@@ -91,7 +91,10 @@ class MetaNode:
     def __init__(self, directory: Path, *, ports: Ports | None = None) -> None:
         self._clients: list[Files] = []
         self.process = process = Process(
-            directory, handlers=handles(CLIENT_RECALL, self._recall), ports=ports
+            directory,
+            handlers=handles(CLIENT_RECALL, self._recall),
+            ports=ports,
+            is_child=not self.IS_MAIN,
         )
         node = process.member.node_id
         self._incarnation = process.incarnate(

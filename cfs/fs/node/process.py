@@ -71,6 +71,7 @@ class Process:
         *,
         handlers: Mapping[str, Handler] | None = None,
         ports: Ports | None = None,
+        is_child: bool = False,
     ) -> None:
         self.directory = directory
         self.ports: Ports = ports or SystemPorts(directory)
@@ -91,6 +92,8 @@ class Process:
         self.metrics = self.configuration.metrics.listen
         """The listen address for `/metrics` and `/health`; empty disables them."""
         self.started_ms = self.clock.time_ns() // 1_000_000
+        # This is read before the transport reads it, so that no renewal is missed.
+        self._inherited = self.node_directory.identity() if is_child else None
         self.transport = self.ports.network(self.counters)
         cluster_map = self.node_directory.load_map()
         if cluster_map is None:
@@ -235,15 +238,19 @@ class Process:
             )
 
     async def renew(self) -> None:
-        """Renew the certificate at half of its lifetime, and whenever the CA changes."""
-        await Renewal(
+        """Renew the certificate at half of its lifetime, and whenever the CA changes.
+
+        A child process adopts the renewals of its main process instead.
+        """
+        renewal = Renewal(
             node_directory=self.node_directory,
             view=self.view,
             leader=self.leader,
             reload=self.transport.reload,
             clock=self.clock,
             threads=self.threads,
-        ).run()
+        )
+        await (renewal.run() if self._inherited is None else renewal.follow(self._inherited))
 
 
 def configuration_of(directory: Path) -> Configuration:

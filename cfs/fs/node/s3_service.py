@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import ssl
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -31,10 +31,12 @@ from cfs.fs.node.client_node import ClientNode
 from cfs.fs.node.process import Process
 from cfs.fs.node.s3_health import Health
 from cfs.fs.node.s3_identity import current_groups
+from cfs.fs.node.s3_supervisor import S3Supervisor
 from cfs.net.certificates import is_web_name
 from cfs.net.http.proxies import Network, TrustedProxies
 from cfs.net.http.service import Service as HttpService
 from cfs.net.log import LOG
+from cfs.net.tasks import open_tasks
 
 STOP_S = 60.0
 """How long in-flight requests may take to finish at shutdown."""
@@ -44,9 +46,9 @@ STOP_S = 60.0
 class Endpoint:
     """The listen address, domains and TLS settings of a gateway."""
 
-    host: str
+    host: str = ""
     """The address to listen on; empty means all addresses."""
-    port: int
+    port: int = 0
     domains: tuple[str, ...] = ()
     """The domains for virtual-hosted bucket names."""
     tls: Callable[[], ssl.SSLContext] | None = None
@@ -60,47 +62,60 @@ class Endpoint:
 
 
 async def build_s3(
-    node: ClientNode, nursery: trio.Nursery, volumes: ServedVolumes, *, endpoint: Endpoint
+    node: ClientNode,
+    nursery: trio.Nursery,
+    volumes: ServedVolumes,
+    *,
+    endpoint: Endpoint,
+    processes: int,
+    arguments: Sequence[str],
 ) -> Service:
-    """Create the S3 service on the node's first client."""
-    if endpoint.https:
-        endpoint = replace(
-            endpoint, tls=await _cluster_certificate(node.process, nursery, endpoint)
-        )
-    return _S3Service(node, endpoint, volumes)
+    """Create the S3 service on the node's first client; `arguments` start a further process."""
+    rates = volumes.rates.shared
+    assert rates is not None
+    arguments = [*arguments, "--shared-rates", str(rates)]
+    if node.process.metrics:
+        arguments += ["--metrics", node.process.metrics]
+    children = S3Supervisor(processes, arguments, [rates])
+    endpoint = await with_certificate(node.process, nursery, endpoint)
+    return _S3Service(node, endpoint, volumes, children)
 
 
 class _S3Service:
-    def __init__(self, node: ClientNode, endpoint: Endpoint, volumes: ServedVolumes) -> None:
+    def __init__(
+        self, node: ClientNode, endpoint: Endpoint, volumes: ServedVolumes, children: S3Supervisor
+    ) -> None:
         self._node = node
         self._volumes = volumes
         self._endpoint = endpoint
+        self._children = children
         self._http: HttpService
 
     async def run(self, stopped: trio.Event, *, task_status: trio.TaskStatus[None]) -> None:
         def ready(http: HttpService) -> None:
             self._http = http
+            tasks.start_soon(self._children.run, stopped)
             task_status.started()
 
         node, endpoint, meter = self._node, self._endpoint, Meter()
-        node.collectors.append(partial(s3_metrics.show, meter=meter))
-        listen = partial(HttpService.run, host=endpoint.host, port=endpoint.port)
-        await serve_s3(
-            node.process,
-            node.files,
-            listen,
-            stopped,
-            tls=endpoint.tls,
-            meter=meter,
-            domains=endpoint.domains,
-            proxies=endpoint.proxies,
-            volumes=self._volumes,
-            ready=ready,
-        )
+        node.collectors += [partial(s3_metrics.show, meter=meter), self._children.show]
+        async with open_tasks() as tasks:
+            await serve_s3(
+                node.process,
+                node.files,
+                partial(HttpService.run, host=endpoint.host, port=endpoint.port),
+                stopped,
+                endpoint=endpoint,
+                meter=meter,
+                volumes=self._volumes,
+                pass_on=self._children.pass_on,
+                ready=ready,
+            )
 
     def report(self) -> ServiceReport:
         listen = listen_address(self._endpoint.host, self._endpoint.port)
-        return ServiceReport(protocol="s3", listen=listen, clients=self._http.clients())
+        clients = sorted({*self._http.clients(), *self._children.clients()})
+        return ServiceReport(protocol="s3", listen=listen, clients=tuple(clients))
 
     async def address_gained(self, address: str) -> None:
         """Do nothing: a listener on all addresses also accepts the new one."""
@@ -109,10 +124,10 @@ class _S3Service:
         """Do nothing: HTTP clients retry on a new connection."""
 
 
-async def _cluster_certificate(
-    process: Process, nursery: trio.Nursery, endpoint: Endpoint
-) -> Callable[[], ssl.SSLContext]:
-    """Obtain an HTTPS certificate from the cluster's CA, and keep renewing it."""
+async def with_certificate(process: Process, nursery: trio.Nursery, endpoint: Endpoint) -> Endpoint:
+    """Obtain an HTTPS certificate from the cluster's CA if requested, and keep renewing it."""
+    if not endpoint.https:
+        return endpoint
 
     async def fetch(request: MakeWebCertificate) -> WebCertificate:
         try:
@@ -140,7 +155,7 @@ async def _cluster_certificate(
             f"the cluster issues no HTTPS certificate for {', '.join(refused)}; allow it with "
             "cfs gateway domains, or use --certificate"
         )
-    return certificate.context
+    return replace(endpoint, tls=certificate.context)
 
 
 async def names_of(host: str, domains: Iterable[str]) -> list[str]:
@@ -165,7 +180,9 @@ async def serve_embedded(node: ClientNode, sock: socket.socket, stopped: trio.Ev
         files = await node.add_client(nursery)
         meter, listen = Meter(), partial(HttpService.serve, sockets=[sock])
         node.collectors.append(partial(s3_metrics.show, meter=meter))
-        await serve_s3(node.process, files, listen, stopped, meter=meter, stop_s=1.0)
+        await serve_s3(
+            node.process, files, listen, stopped, endpoint=Endpoint(), meter=meter, stop_s=1.0
+        )
         await files.close()
         nursery.cancel_scope.cancel()
 
@@ -195,11 +212,11 @@ async def serve_s3(
     listen: Callable[..., Awaitable[None]],
     stopped: trio.Event,
     *,
-    tls: Callable[[], ssl.SSLContext] | None = None,
-    meter: Meter | None = None,
+    endpoint: Endpoint,
+    meter: Meter,
     stop_s: float = STOP_S,
-    domains: Iterable[str] = (),
-    proxies: Iterable[Network] = (),
+    is_child: bool = False,
+    pass_on: Callable[[socket.socket], bool] = lambda _connection: False,
     volumes: ServedVolumes | None = None,
     ready: Callable[[HttpService], None] = lambda _service: None,
 ) -> None:
@@ -214,25 +231,26 @@ async def serve_s3(
         retention_clock=process.time.latest,
         threads=process.threads,
         entropy=process.entropy,
-        hosts=Hosts(domains),
-        proxies=TrustedProxies(proxies),
+        hosts=Hosts(endpoint.domains),
+        proxies=TrustedProxies(endpoint.proxies),
         diagnose=Health(process.member.name, partial(health_error, files), status).diagnose,
         root=process.leader,
     )
     service = HttpService(
-        (meter or Meter()).wrap(gateway.answer),
+        meter.wrap(gateway.answer),
         name="s3",
         refuse=refuse,
-        tls=tls,
+        tls=endpoint.tls,
         entropy=process.entropy,
+        pass_on=pass_on,
     )
     async with trio.open_nursery() as nursery:
         await nursery.start(access.run)
-        nursery.start_soon(gateway.expiry.run)
-        nursery.start_soon(gateway.migration.run)
         await nursery.start(partial(listen, service))
-        where = [f"{host}:{port}" for host, port in service.addresses]
-        LOG.info("s3_served", addresses=where)
+        if not is_child:
+            nursery.start_soon(gateway.expiry.run)
+            nursery.start_soon(gateway.migration.run)
+            LOG.info("s3_served", addresses=[f"{host}:{port}" for host, port in service.addresses])
         ready(service)
         await stopped.wait()
         gateway.streams.stop()

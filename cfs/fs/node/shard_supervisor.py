@@ -8,10 +8,7 @@ its replicas have moved (`cfs.fs.root.storage.placement.processes`).
 from __future__ import annotations
 
 import contextlib
-import os
 import shutil
-import socket
-import sys
 import zlib
 from pathlib import Path
 
@@ -19,21 +16,16 @@ import trio
 
 from cfs.core.api.cluster import ClusterMap, Node
 from cfs.core.errors import CfsError, Corrupt, NotFound
-from cfs.fs.gateway import supervisor
 from cfs.fs.membership.process_directory import ProcessDirectory, process_directories
 from cfs.fs.node import processes
+from cfs.fs.node.children import keep_restarting, open_child
 from cfs.fs.node.process import Process
 from cfs.net.log import LOG
-from cfs.net.periodic import run_periodically
 from cfs.net.tasks import open_tasks
 from cfs.net.workers import Worker
 
-RESTART_S = 2.0
-RESTART_S_MAX = 30.0
-"""The longest pause between restarts of a process that keeps failing."""
 STOP_S = 8.0
 """The time that a process gets to hand over its leaderships and flush before it is killed."""
-MESSAGE_BYTES_MAX = 1 << 18
 
 
 class ShardSupervisor:
@@ -81,60 +73,32 @@ class ShardSupervisor:
         return ProcessDirectory(self._process.directory.absolute(), node_id)
 
     async def _supervise(self, node: Node) -> None:
-        home, pause_s = self._home(node.node_id), 0.0
+        home = self._home(node.node_id)
 
-        async def run_once() -> None:
-            nonlocal pause_s
-            pause_s = min(max(RESTART_S, 2 * pause_s), RESTART_S_MAX)
-            started_at = trio.current_time()
+        async def run() -> str:
             await self._process.threads.run(_prepare, home, self._process.view.map)
             status = await self._run_child(home)
-            if trio.current_time() - started_at > RESTART_S_MAX:
-                pause_s = RESTART_S
             reason = await self._process.threads.run(processes.failure, home.path)
-            reason = reason or "it was stopped"
-            raise processes.ProcessError(f"{node.name} exited with status {status}: {reason}")
+            return f"exited with status {status}: {reason or 'it was stopped'}"
 
         with self._supervised[node.node_id]:
-            await run_periodically(
-                run_once,
-                lambda: pause_s,
-                tolerate=(CfsError, OSError),
-                worker=Worker("processes", subject=node.name, has_problem=True),
-                failure_event="shard_process_failed",
-                process=node.name,
-            )
+            worker = Worker("processes", subject=node.name, has_problem=True)
+            await keep_restarting(run, node.name, worker, "shard_process_failed")
         del self._supervised[node.node_id]
         self._changed.set()
 
     async def _run_child(self, node_directory: ProcessDirectory) -> int:
         """Run a shard process until it exits, and return its exit status."""
-        command = [sys.executable, "-P", "-m", "cfs.cli.main", "serve", "meta", "--shard-process"]
-        command += ["--dir", str(node_directory.path)]
+        arguments = ["serve", "meta", "--shard-process", "--dir", str(node_directory.path)]
         if self._process.metrics:
-            command += ["--metrics", self._process.metrics]
-        environment = {k: v for k, v in os.environ.items() if k != supervisor.VARIABLE}
-        ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        with trio.socket.from_stdlib_socket(ours) as channel:
-            with theirs:
-                child = await trio.lowlevel.open_process(
-                    command, stdin=theirs, cwd="/", env=environment
-                )
+            arguments += ["--metrics", self._process.metrics]
+        async with open_child(arguments, stop_s=STOP_S) as child:
             try:
-                while page := await channel.recv(MESSAGE_BYTES_MAX):
+                async for page in child.reports():
                     self._metrics[node_directory.node_id] = page
-                return await child.wait()
+                return await child.process.wait()
             finally:
                 self._metrics.pop(node_directory.node_id, None)
-                await _stop(child)
-
-
-async def _stop(child: trio.Process) -> None:
-    for send_signal in (child.terminate, child.kill):
-        send_signal()
-        with trio.move_on_after(STOP_S) as scope:
-            scope.shield = True
-            await child.wait()
 
 
 def _prepare(node_directory: ProcessDirectory, cluster_map: ClusterMap) -> None:

@@ -13,6 +13,7 @@ body        reads request bodies directly into the caller's buffer
 connection  serves the requests of one connection in order
 proxies     finds the client address behind load balancers
 service     listens, limits connections and shuts down gracefully
+passing     hands accepted connections to another process
 client      sends outgoing requests, and keeps their connections
 routes      connects the client directly or through a proxy
 blocking    runs the client for callers that block

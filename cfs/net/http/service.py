@@ -42,6 +42,7 @@ class Service:
 
     `answer` handles every valid request, and `refuse` builds the server's own error responses.
     `tls` is called for each handshake, so a new certificate takes effect immediately.
+    `pass_on` may give a new connection to another process, and returns whether it did.
     """
 
     def __init__(
@@ -54,6 +55,7 @@ class Service:
         log_level: str = "info",
         connections_max: int = CONNECTIONS_MAX,
         entropy: Entropy | None = None,
+        pass_on: Callable[[socket.socket], bool] = lambda _connection: False,
     ) -> None:
         self.addresses: list[tuple[str, int]] = []
         """The addresses that the server listens on."""
@@ -61,6 +63,7 @@ class Service:
             answer=answer, refuse=refuse, name=name, log_level=log_level
         )
         self._tls = tls
+        self._pass_on = pass_on
         self._connections_max = connections_max
         self._open: dict[Connection, str] = {}
         """The client address of each open connection."""
@@ -89,7 +92,7 @@ class Service:
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Serve on non-blocking listening sockets, like `run`, and close them afterwards."""
-        self.addresses = [sock.getsockname()[:2] for sock in sockets]
+        self.addresses = [s.getsockname()[:2] for s in sockets if s.family != socket.AF_UNIX]
         try:
             task_status.started()
             async with trio.open_nursery() as nursery:
@@ -133,9 +136,12 @@ class Service:
                 if error.errno in {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS}:
                     await trio.sleep(ACCEPT_RETRY_S)
             else:
-                self._count += 1
-                nursery.start_soon(self._serve, accepted, str(address[0]))
-                await trio.lowlevel.checkpoint()
+                if self._pass_on(accepted):
+                    accepted.close()
+                else:
+                    self._count += 1
+                    nursery.start_soon(self._serve, accepted, str(address[0]))
+            await trio.lowlevel.checkpoint()
 
     def _evict(self) -> None:
         idle = [connection for connection in self._open if connection.idle_since is not None]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 
 import pytest
@@ -17,7 +18,7 @@ from cfs.core.api.smb_domain import Domain
 from cfs.core.api.volumes import DEFAULT_SCOPE, WHOLE_CLUSTER, Limits, Phase, Volume, Volumes
 from cfs.core.errors import Refused
 from cfs.core.root.smb_lease import SmbLease
-from cfs.fs.client.volume_rates import WAITING_MAX, VolumeRates
+from cfs.fs.client.volume_rates import WAITING_MAX, VolumeRates, create_shared
 from cfs.fs.gateway.s3.auth.access import AccessTable
 from cfs.fs.gateway.s3.auth.namespace import NOWHERE
 from cfs.fs.gateway.served_volumes import ServedVolumes
@@ -165,5 +166,27 @@ def test_requests_wait_for_their_own_volume_only():
                 await trio.sleep(1)
                 rates.set_limits({})
         assert not rates.limits_bytes
+
+    run(main)
+
+
+def test_processes_share_the_limits_of_each_volume():
+    async def main():
+        shared = create_shared()
+        processes = VolumeRates(shared), VolumeRates(shared)
+        os.close(shared)
+        limits = {1: Limits(operations_per_s=10, bytes_per_s=100), 2: Limits(operations_per_s=10)}
+        for rates in processes:
+            rates.set_limits(limits)
+        for rates in processes * 50:
+            await rates.operation(1)
+        assert trio.current_time() == pytest.approx(9.8)
+        assert processes[0].try_operation(2)
+        assert processes[0].try_transfer(1, 10_000)
+        assert not processes[1].try_transfer(1, 1)
+        for rates in processes:
+            rates.set_limits({1: Limits(bytes_per_s=1000)})
+        await processes[1].transfer(1, 1)
+        assert trio.current_time() == pytest.approx(19.7)
 
     run(main)
