@@ -455,7 +455,7 @@ def test_killed_passes_lead_to_what_was_written_and_a_removed_bucket_goes(move, 
     assert first.returncode == -signal.SIGKILL
     write_randomly(old, "written", rng, written, 150)
     wait_for_count(move)
-    move.shell(f"{command} --bucket written")
+    assert "bucket written" not in move.shell(f"{command} --bucket written")
     assert_as_written(move.new, copy, written)
 
     for key in ("upper", "upper/hidden"):
@@ -464,10 +464,20 @@ def test_killed_passes_lead_to_what_was_written_and_a_removed_bucket_goes(move, 
     assert "failed: bucket written: MinIO lists" in move.shell(f"{command} --bucket written", 1)
 
     assert http_request(f"{move.urls[1]}/written/upper")[0] == 200
+    move.shell("mc rb --force setup/written && mc mb setup/written")
+    old.put_bucket_policy(Bucket="written", Policy=document([public]))
+    assert "made it again" in move.shell(f"{command.replace('--delete', '')} --bucket written", 1)
+    assert http_request(f"{move.urls[1]}/written/upper")[0] == 403
+    old.put_object(Bucket="written", Key="upper", Body=b"y")
+    wait_for_count(move)
+    move.shell(f"{command} --bucket written")
+    assert http_request(f"{move.urls[1]}/written/upper")[1] == b"y"
+    assert [one["Key"] for one in history(move.new, "written")] == ["upper"]
+
     move.shell("mc rb --force setup/written")
     assert "the removal of bucket written" in move.shell(command, None)  # other buckets may fail
     assert http_request(f"{move.urls[1]}/written/upper")[0] == 403
-    assert (copy / "upper").read_bytes() == b"x"
+    assert (copy / "upper").read_bytes() == b"y"
     move.shell(f"{command} --bucket written")
     assert not copy.exists()
 

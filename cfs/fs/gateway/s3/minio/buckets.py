@@ -3,8 +3,10 @@
 As in MinIO, all objects of a bucket have one owner and no ACLs, so only policies give access.
 
     user.s3.imported   an attribute of the bucket's directory: the id of the MinIO deployment
+    user.s3.created    when MinIO created the bucket, in decimal Unix milliseconds; from level 13
 
-A pass replaces the settings, so it takes over only a directory that is empty or has this mark.
+A pass replaces the settings, so it takes over only a directory that is empty or has this mark. A
+bucket with another creation time is another bucket, whose policy must not open the earlier objects.
 """
 
 from __future__ import annotations
@@ -25,9 +27,9 @@ from cfs.fs.gateway.s3.auth import grants, policy
 from cfs.fs.gateway.s3.auth.admitted import ENFORCED, Admitted
 from cfs.fs.gateway.s3.auth.namespace import Namespace
 from cfs.fs.gateway.s3.minio.identities import Deployment
-from cfs.fs.gateway.s3.minio.objects import Copier
+from cfs.fs.gateway.s3.minio.objects import Copier, KeyCounts
 from cfs.fs.gateway.s3.minio.policies import bucket_policy
-from cfs.fs.gateway.s3.minio.source import Rejected
+from cfs.fs.gateway.s3.minio.source import Rejected, time_ms
 from cfs.fs.gateway.s3.objects.buckets import Buckets, Listed, is_bucket_name
 from cfs.fs.gateway.s3.objects.settings import (
     BucketConfiguration,
@@ -42,6 +44,11 @@ from cfs.fs.gateway.s3.protocol.shapes import SHAPES, Shape
 from cfs.fs.gateway.s3.protocol.tagging import BUCKET_TAGS_MAX, read_tags
 
 MARK = b"user.s3.imported"
+CREATED = b"user.s3.created"
+SKEW_MS = 15 * 60_000
+"""The most by which MinIO's clock can differ from ours while it accepts our signatures."""
+CLOSED: dict[str, Any] = {"author": None, "policy": "", "expiry": []}
+"""The settings of a copy that is not public and that no rule empties."""
 _PRIVATE = {grants.XATTR, PREFIX + b"ownership"}
 """The attributes with which a directory is open to the policies of users."""
 _NARROWING = {"Filter", "Prefix"}
@@ -68,9 +75,14 @@ class BucketImport:
         """Bring a bucket up to date, and report a failure to the tally."""
         try:
             bucket = await self._directory(name)
-            await self._write(bucket, {"ownership": ENFORCED, **await self._policy(name)})
+            rights = await self._policy(name)  # before the time, which shows whose it is
+            if (created_ms := await self._successor(bucket)) is not None:
+                await self._replace(bucket, created_ms)
+            await self._write(bucket, {"ownership": ENFORCED, **rights})
             await self._write(bucket, await self._settings(name))
-            await self._report_unlisted(name, await self._copier.copy_bucket(bucket))
+            counted, counted_ms = await self._count(name)
+            keys = await self._copier.copy_bucket(bucket, counted_ms)
+            self._report_unlisted(name, keys, counted)
             # Last, since a rule may act on a version whose newer or older ones are still missing.
             await self._write(bucket, {"expiry": await self._expiry(name)})
             await self._report_others(name)
@@ -84,7 +96,10 @@ class BucketImport:
         try:
             for listed in await self._present([name]):
                 if await self._mark_of(listed) == self._deployment.id.encode():
-                    await self._write(await self._directory(name), await self._policy(name))
+                    bucket, rights = await self._directory(name), await self._policy(name)
+                    if await self._successor(bucket) is not None:
+                        raise _made_again()
+                    await self._write(bucket, rights)
                     self._tally.counts.buckets += 1
         except CfsError as error:
             self._tally.fail(f"bucket {name}: {error}")
@@ -129,10 +144,40 @@ class BucketImport:
             attr = await files.setattr(attr.ino, uid=owner.uid, gid=owner.gid)
             if not await grants.apply(files, attr, grants.PRIVATE, None):
                 raise busy()
+            with suppress_errno(errno.ENODATA):  # that of another deployment
+                await files.removexattr(attr.ino, CREATED)
             await files.setxattr(attr.ino, MARK, mark)
         elif attr.uid != owner.uid:
             raise Refused(f"it belongs to user {attr.uid}; repeat the first pass's --user")
         return opened(name, await files.getattr(attr.ino), owner)
+
+    async def _successor(self, bucket: Admitted) -> int | None:
+        """If MinIO has made a bucket again, close its copy and return the new creation time."""
+        created_ms = (await self._copier.ask(self._source.creation_times)).get(bucket.name)
+        if created_ms is None:
+            raise Refused("MinIO has just removed it; repeat the command")
+        recorded = await self._files.find_xattr(bucket.ino, CREATED)
+        if recorded is None and created_ms < bucket.attr.btime_ns // 1_000_000 + SKEW_MS:
+            await self._files.setxattr(bucket.ino, CREATED, b"%d" % created_ms)
+        elif recorded != b"%d" % created_ms:
+            await self._write(bucket, CLOSED)
+            return created_ms
+        return None
+
+    async def _replace(self, bucket: Admitted, created_ms: int) -> None:
+        """Rid a closed copy of an earlier bucket's objects and settings. Raises Refused."""
+        if bucket.attr.size and not self._copier.delete:
+            raise _made_again()
+        failures = self._tally.counts.failures
+        await self._write(
+            bucket, {"lock": None, "versioning": ""} | await self._settings(bucket.name)
+        )
+        await self._copier.copy_bucket(bucket, 0)
+        if self._tally.counts.failures > failures:
+            raise Refused(
+                "MinIO has made it again; its copy has no policy until those keys are gone"
+            )
+        await self._files.setxattr(bucket.ino, CREATED, b"%d" % created_ms)
 
     async def _write(self, bucket: Admitted, settings: Mapping[str, Any]) -> None:
         for name, value in settings.items():
@@ -186,21 +231,31 @@ class BucketImport:
                     self._tally.omit(f"{where}: only its {', '.join(unknown)}")
         return rules
 
-    async def _report_unlisted(self, name: str, listed: int) -> None:
-        """Compare a listing with the count of MinIO's scanner, which finds every key, but late."""
+    async def _count(self, name: str) -> tuple[int | None, int]:
+        """Return how many keys MinIO's scanner has found in a bucket, if known, and when."""
         try:
             usage = json.loads(await self._copier.ask(self._source.admin, "datausageinfo"))
-        except (Rejected, ValueError) as error:
+            counted = (usage.get("bucketsUsageInfo") or {}).get(name, {}).get("objectsCount", 0)
+            return counted, time_ms(usage.get("lastUpdate", "")) if counted else 0
+        except (Rejected, S3Error, ValueError) as error:
             self._tally.omit(f"any objects that MinIO does not list; their count failed: {error}")
+            return None, 0
+
+    def _report_unlisted(self, name: str, keys: KeyCounts, counted: int | None) -> None:
+        """Compare a listing with the count of MinIO's scanner, which finds every key, but late."""
+        if counted is None:
             return
-        counted = (usage.get("bucketsUsageInfo") or {}).get(name, {}).get("objectsCount", 0)
-        if counted > listed:
+        figures = f"bucket {name}: MinIO lists {keys.listed} keys, but counted {counted}"
+        hides = "it hides objects below the key of another; repeat the command later"
+        may_be_masked = counted > keys.listed - keys.newer
+        if counted > keys.listed:
+            self._tally.fail(f"{figures}. Either its count lags behind deletions, or {hides}")
+        elif may_be_masked and self._copier.delete:  # a live bucket's earlier passes would all fail
             self._tally.fail(
-                f"bucket {name}: MinIO lists {listed} keys, but counted {counted} at "
-                f"{usage.get('lastUpdate', '')[:19]} UTC. Either its count lags behind "
-                "deletions, or it hides objects below the key of another; repeat the command later"
+                f"{figures} before {keys.newer} of them were written. Either those have replaced "
+                f"objects, or {hides}"
             )
-        elif listed and not counted:
+        elif may_be_masked or counted < keys.listed:
             self._tally.omit(
                 f"bucket {name}: any objects that MinIO does not list, since it has not counted "
                 "them yet; repeat the command later"
@@ -232,6 +287,13 @@ def opened(name: str, directory: Attr, principal: Principal) -> Admitted:
         settings=settings,
         private=True,
         legacy=False,
+    )
+
+
+def _made_again() -> Refused:
+    return Refused(
+        "MinIO has removed it and made it again; its copy has no policy now, and a pass with "
+        "--delete replaces the earlier objects"
     )
 
 

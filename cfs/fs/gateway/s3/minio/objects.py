@@ -19,7 +19,7 @@ import stat
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing, closing
 from functools import partial
-from typing import TypeVar, TypeVarTuple
+from typing import NamedTuple, TypeVar, TypeVarTuple
 
 import trio
 
@@ -63,6 +63,14 @@ _T = TypeVar("_T")
 _Args = TypeVarTuple("_Args")
 
 
+class KeyCounts(NamedTuple):
+    """The keys in MinIO's listing of a bucket."""
+
+    listed: int
+    newer: int
+    """Those without a version that is as old as MinIO's own count."""
+
+
 class Copier:
     """Brings the objects of buckets up to date. `delete` also removes what MinIO has deleted."""
 
@@ -78,7 +86,7 @@ class Copier:
         delete: bool = False,
     ) -> None:
         self.files, self.source, self.tally = files, source, tally
-        self._clock, self._threads, self._delete = clock, threads, delete
+        self._clock, self._threads, self.delete = clock, threads, delete
         self.tree = Tree(files, clock, entropy)
         self._writer = Writer(self.tree, threads, entropy)
         self._versions = Versions(self.tree, self._writer, clock, entropy)
@@ -89,19 +97,21 @@ class Copier:
         attempt = partial(self._threads.run, call, *arguments)
         return await retry(attempt, pause_s=PAUSE_S, deadline=trio.current_time() + RETRY_S)
 
-    async def copy_bucket(self, bucket: Admitted) -> int:
-        """Copy all keys, and return how many MinIO has listed. Raises CfsError if a listing fails.
+    async def copy_bucket(self, bucket: Admitted, counted_ms: int) -> KeyCounts:
+        """Copy all keys, and count them. Raises CfsError if a listing fails.
 
-        A key's failure goes to the tally.
+        `counted_ms` is the time of MinIO's own count. A key's failure goes to the tally.
         """
         await leftovers.sweep(self.tree, bucket)  # of an interrupted pass
         send, receive = trio.open_memory_channel[tuple[bytes, list[Version] | None]](0)
-        listed = 0
+        listed = newer = 0
 
         async def work() -> None:
-            nonlocal listed
+            nonlocal listed, newer
             async for key, history in receive:
-                listed += history is not None
+                if history is not None:
+                    listed += 1
+                    newer += history[-1].modified_ns > counted_ms * 1_000_000
                 await self._try_key(bucket, key, history)
 
         async with open_tasks() as workers:
@@ -111,7 +121,7 @@ class Copier:
         await self.files.sync_names()
         if failure is not None:
             raise failure
-        return listed
+        return KeyCounts(listed, newer)
 
     async def empty_bucket(self, bucket: Admitted) -> None:
         """Remove the imported keys of a bucket that MinIO has removed. Raises CfsError."""
@@ -147,7 +157,7 @@ class Copier:
         histories, held_keys = self._histories(bucket, {}), self._held_keys(bucket)
         try:
             async with send, aclosing(histories), aclosing(held_keys):
-                held = await anext(held_keys, None) if self._delete else None
+                held = await anext(held_keys, None) if self.delete else None
                 async for history in histories:
                     key = history[0].key
                     while held is not None and held <= key:
@@ -241,7 +251,7 @@ class Copier:
                 counts.copied_bytes += version.size
             if is_newest and version.is_marker:
                 await self._versions.retire(bucket, key)
-        if self._delete and by_origin:
+        if self.delete and by_origin:
             await self._remove_deleted(bucket, key, by_origin)
 
     async def _remove_deleted(
@@ -252,7 +262,8 @@ class Copier:
         if not history and not await self.ask(self.source.is_gone, bucket.name, key):
             raise Refused(
                 "MinIO has it but does not list it, as happens below the key of another object; "
-                "its copy stays, and may be outdated. Rename that other object in MinIO"
+                "its copy stays, and may be outdated. Move that other object in MinIO, and "
+                "delete all its versions"
             )
         kept = {origin_of(version_id or NULL) for version_id in self._ids(history)}
         for origin, held in sorted(unlisted.items(), key=lambda item: item[1].latest):

@@ -12,14 +12,11 @@ from collections.abc import Collection
 from cfs.core.errors import CfsError, FsError, Refused
 from cfs.fs.gateway.s3.auth.admitted import Admitted
 from cfs.fs.gateway.s3.auth.namespace import Namespace
-from cfs.fs.gateway.s3.minio.buckets import MARK, opened
+from cfs.fs.gateway.s3.minio.buckets import CLOSED, MARK, opened
 from cfs.fs.gateway.s3.minio.objects import Copier
 from cfs.fs.gateway.s3.objects.buckets import Buckets, Listed
 from cfs.fs.gateway.s3.objects.settings import write_setting
 from cfs.fs.gateway.s3.objects.tree import GATEWAY
-
-_CLOSED: dict[str, object] = {"author": None, "policy": "", "expiry": []}
-"""The settings of a copy that is not public and that no rule empties."""
 
 
 class RemovedBuckets:
@@ -64,7 +61,7 @@ class RemovedBuckets:
             or not await self._copier.ask(self._source.is_removed, listed.name)
         ):
             return None
-        for name, value in _CLOSED.items():
+        for name, value in CLOSED.items():
             await write_setting(self._files, bucket, name, value)
         return bucket
 

@@ -115,9 +115,14 @@ class Source:
 
     def buckets(self) -> list[str]:
         """Return the names of all buckets."""
+        return list(self.creation_times())
+
+    def creation_times(self) -> dict[str, int]:
+        """Return when each bucket was created, in Unix milliseconds."""
         with closing(self._open("GET", "/", {})) as response:
             listing = parse(response.read(), "ListAllMyBucketsResult")
-        return [bucket.get("Name") for group in listing.all("Buckets") for bucket in group.all()]
+        buckets = [bucket for group in listing.all("Buckets") for bucket in group.all()]
+        return {one.get("Name"): time_ms(one.get("CreationDate")) for one in buckets}
 
     def setting(self, bucket: str, subresource: str) -> bytes:
         """Return the document of a bucket's setting; an empty one if it is not set."""
@@ -247,15 +252,19 @@ class Source:
         return dict(auth.aws_sign_request(request, configuration).result().headers)
 
 
+def time_ms(text: str) -> int:
+    """Read one of MinIO's times as Unix milliseconds. Raises S3Error."""
+    if (date := read_iso_date(text)) is None:
+        raise S3Error("MalformedXML", f"{text} is not a time")
+    return round(date.timestamp() * 1000)
+
+
 def _version(element: Tree) -> Version:
-    modified = read_iso_date(element.get("LastModified"))
-    if modified is None:
-        raise S3Error("MalformedXML", f"{element.get('LastModified')} is not a time")
     described = element.all("UserMetadata")
     return Version(
         key=_key(element.get("Key")),
         id=element.get("VersionId"),
-        modified_ns=round(modified.timestamp() * 1000) * 1_000_000,
+        modified_ns=time_ms(element.get("LastModified")) * 1_000_000,
         is_marker=element.name == "DeleteMarker",
         etag=element.get("ETag", "").strip('"'),
         size=read_decimal(element.get("Size", "")) or 0,

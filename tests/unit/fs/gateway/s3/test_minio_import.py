@@ -7,19 +7,21 @@ import hashlib
 import io
 import json
 import stat
+import time
 import uuid
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 import trio
+from botocore.exceptions import ClientError
 
 from cfs.core.api.annex import ANNEX
 from cfs.core.errors import Refused, Unavailable
 from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.minio import objects, source
-from cfs.fs.gateway.s3.minio.buckets import BucketImport
+from cfs.fs.gateway.s3.minio.buckets import SKEW_MS, BucketImport
 from cfs.fs.gateway.s3.minio.identities import Deployment
 from cfs.fs.gateway.s3.minio.removed import RemovedBuckets
 from cfs.fs.gateway.s3.minio.source import Rejected, Source, Version, VersionPage
@@ -35,7 +37,8 @@ from tests.unit.fs.gateway.s3.temporary import allow
 class FakeSource:
     """One versioned bucket, listed two versions at a time. `faults` strike a key's downloads."""
 
-    def __init__(self):
+    def __init__(self, name):
+        self.name, self.created_ms = name, 5
         self.stored, self.data, self.faults, self.documents = [], {}, {}, {}
         self.unlisted, self.skipped, self.usage, self.removed = set(), set(), {}, False
         self.documents["versioning"] = (
@@ -54,7 +57,13 @@ class FakeSource:
         return self.documents.get(subresource, b"")
 
     def admin(self, name, **_):
-        return json.dumps({"bucketsUsageInfo": self.usage} if name == "datausageinfo" else {})
+        listed = {one.key for one in self.stored if one.id not in self.unlisted | self.skipped}
+        counts = {self.name: {"objectsCount": len(listed)}} | self.usage
+        usage = {"bucketsUsageInfo": counts, "lastUpdate": "1970-01-01T00:00:10.123456789Z"}
+        return json.dumps(usage if name == "datausageinfo" else {})
+
+    def creation_times(self):
+        return {self.name: self.created_ms}
 
     def is_gone(self, _bucket, key):
         if fault := self.faults.pop(key, None):
@@ -85,8 +94,8 @@ class FakeSource:
 @pytest.fixture
 def moved(served, monkeypatch):
     monkeypatch.setattr(objects, "PAUSE_S", 0.0)
-    minio, bucket, s3 = FakeSource(), f"imported-{next(NUMBERS)}", served.client()
-    minio.usage[bucket] = {"objectsCount": 1}
+    bucket = f"imported-{next(NUMBERS)}"
+    minio, s3 = FakeSource(bucket), served.client()
 
     def run(*, delete=False, removed=None):
         """Make a pass over the bucket, or else call `removed` with the removed buckets."""
@@ -159,7 +168,12 @@ def test_a_copy_is_deleted_only_when_minio_says_that_it_is_gone(moved):
 
 @pytest.mark.parametrize(
     ("counted", "message", "failures"),
-    [(0, "has not counted", 0), (1, "", 0), (2, "", 0), (3, "lists 2 keys, but counted 3", 1)],
+    [
+        (0, "has not counted", 0),
+        (1, "has not counted", 0),
+        (2, "", 0),
+        (3, "lists 2 keys, but counted 3", 1),
+    ],
 )
 def test_a_bucket_with_more_keys_than_its_listing_fails(moved, counted, message, failures):
     for key in (b"a", b"a", b"b"):
@@ -170,6 +184,50 @@ def test_a_bucket_with_more_keys_than_its_listing_fails(moved, counted, message,
         failures,
         [True] * bool(message),
     )
+
+
+def test_a_new_key_does_not_make_up_for_a_hidden_one(moved):
+    moved.minio.add(b"a", b"upper")
+    moved.minio.add(b"a", b"a later version", time_s=20)
+    assert moved.run(delete=True)[1] == []
+    moved.minio.add(b"new", b"since the count", time_s=20)
+    moved.minio.usage[moved.bucket] = {"objectsCount": 2}
+    counts, (message,) = moved.run()
+    assert (counts.failures, "has not counted" in message) == (0, True)
+    counts, (message,) = moved.run(delete=True)
+    assert (counts.failures, "counted 2 before 1 of them" in message) == (1, True)
+
+
+@pytest.mark.parametrize("is_of_1_2", [False, True])
+def test_a_bucket_that_was_made_again_opens_nothing_of_the_earlier(moved, served, is_of_1_2):
+    minio, name, files = moved.minio, moved.bucket, served.gateway.objects.files
+    minio.add(b"payroll", b"private")
+    enabled = "<ObjectLockEnabled>Enabled</ObjectLockEnabled>"
+    minio.documents["object-lock"] = (
+        f"<ObjectLockConfiguration>{enabled}</ObjectLockConfiguration>".encode()
+    )
+    moved.run()
+    ino = Mount(served, name).stat().ino
+    assert served.do(files.getxattr, ino, b"user.s3.created") == b"5"
+    if is_of_1_2:
+        served.do(files.removexattr, ino, b"user.s3.created")
+    public = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject"}
+    public["Resource"] = f"arn:aws:s3:::{name}/*"
+    minio.stored, minio.documents = [], {"policy": json.dumps({"Statement": [public]}).encode()}
+    minio.created_ms = time.time_ns() // 10**6 + SKEW_MS if is_of_1_2 else 6
+    minio.add(b"logo", b"public")
+
+    def anonymous():
+        return [http_request(f"{served.url}/{name}/{key}")[0] for key in ("payroll", "logo")]
+
+    counts, (message,) = moved.run()
+    assert (counts.failures, "made it again" in message, anonymous()) == (1, True, [403, 403])
+    minio.faults[b"payroll"] = Rejected("denied", 403)
+    assert (moved.run(delete=True)[0].failures, anonymous()) == (2, [403, 403])
+    assert (moved.run(delete=True)[1], anonymous()) == ([], [404, 200])
+    assert moved.run()[1] == []
+    with pytest.raises(ClientError, match="ObjectLockConfigurationNotFound"):
+        moved.s3.get_object_lock_configuration(Bucket=name)
 
 
 def test_the_copy_of_a_removed_bucket_is_closed_and_deleted_only_by_name(moved, served):
