@@ -8,9 +8,13 @@ time of a CFS cluster's own processes depends less on what else runs.
 from __future__ import annotations
 
 import os
+import time
 from pathlib import Path
 
-from bench.usage import own_cpu_s
+
+def own_cpu_s(pid):
+    """Return the CPU time of a process's threads, which is not rounded to ticks."""
+    return time.clock_gettime(~pid << 3 | 2)  # the clock id of clock_getcpuclockid(3) on Linux
 
 
 class CpuMeter:

@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import os
-import time
 from pathlib import Path
+
+from bench.cpu import own_cpu_s
 
 
 def cpu_s(pid):
     """Return the user and system time of a process, and of the children that it has waited for."""
     return sum(map(int, _stat(pid)[11:15])) / os.sysconf("SC_CLK_TCK")
-
-
-def own_cpu_s(pid):
-    """Return the CPU time of a process's threads, which is not rounded to ticks as `cpu_s` is."""
-    return time.clock_gettime(~pid << 3 | 2)  # the clock id of clock_getcpuclockid(3) on Linux
 
 
 def family_cpu_s(pids):

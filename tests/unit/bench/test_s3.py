@@ -10,9 +10,10 @@ from types import SimpleNamespace
 import pytest
 
 from bench import s3_rows
+from bench.cpu import own_cpu_s
 from bench.mounts import SystemFailedError
 from bench.s3_client import HOST, Bucket, at_once, send
-from bench.usage import family_cpu_s, own_cpu_s
+from bench.usage import family_cpu_s
 
 OK = b"HTTP/1.1 200 OK\r\n"
 CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n2\r\nab\r\n2\r\n%s\r\n0\r\n\r\n"
