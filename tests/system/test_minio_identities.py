@@ -29,6 +29,7 @@ OBJECTS = {
     "site": ("page", "private/x"),
     "app-logs": ("x",),
     "open": ("x",),
+    "by-name": ("dropbox/x",),
 }
 OWN_PREFIX = {"StringLike": {"s3:prefix": ["${aws:username}/*"]}}
 POLICIES = {
@@ -137,6 +138,9 @@ def move(request, tmp_path_factory):
             until(lambda: not cfs(*finish, check=False).returncode, seconds=120, what="level 13")
         mc("admin user remove old leaver")
         printed = one_pass(*(() if is_new else ("--rights-only",)))
+        if not is_new:  # 1.2.0 has left it out
+            assert "access key app-expiring is disabled" in printed
+            cfs("s3", "key", "set", "app-expiring", "--enable", *admin)
         yield SimpleNamespace(
             urls=urls, roots=roots, mc=mc, one_pass=one_pass, printed=printed, admin=admin
         )
@@ -150,6 +154,8 @@ def fill(s3, mc, home):
             s3.put_object(Bucket=bucket, Key=key, Body=b"x")
     s3.put_bucket_versioning(Bucket="photos", VersioningConfiguration={"Status": "Enabled"})
     s3.put_bucket_policy(Bucket="site", Policy=document(SITE))
+    by_name = allow("GetObject", "by-name/${aws:username}/*", **EVERYBODY)
+    s3.put_bucket_policy(Bucket="by-name", Policy=document([by_name]))
     mc("anonymous set download old/open")
     for name, statements in POLICIES.items():
         (home / name).write_text(document(statements))
@@ -308,6 +314,28 @@ def test_the_policy_of_a_bucket_and_the_rights_of_its_users_change_apart(move):
         app.put_object(Bucket="open", Key="y")
         reader.head_object(Bucket="open", Key="y")
         anybody.head_object(Bucket="open", Key="x")
+
+
+def test_a_pass_for_the_rights_gives_back_none_that_was_withdrawn_in_cfs(move):
+    move.roots[1].delete_bucket_policy(Bucket="site")
+    edited = [
+        allow("ListBucket", "photos", Principal={"AWS": [name]}) for name in ("*", "1900000001")
+    ]
+    move.roots[1].put_bucket_policy(Bucket="photos", Policy=document(edited))
+    cfs("s3", "user", "remove", "operator", *move.admin)
+    cfs("s3", "user", "disable", "builder", *move.admin)
+    printed = move.one_pass("--rights-only")
+    for words in ("bucket site: it differs", "photos has no policy now", "operator is disabled"):
+        assert words in printed
+    for access, bucket, key in (
+        ("", "site", "page"),
+        ("operator", "home", "ann/x"),
+        ("builder", "app-logs", "x"),
+    ):
+        with pytest.raises(ClientError, match="403"):
+            client(move.urls[1], access, f"{access}-secret").head_object(Bucket=bucket, Key=key)
+    with pytest.raises(ClientError, match="AccessDenied"):
+        client(move.urls[1], "", "").list_objects_v2(Bucket="photos")
 
 
 def test_imported_policies_open_no_bucket_of_another_owner(move):

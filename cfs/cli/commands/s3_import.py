@@ -48,7 +48,10 @@ def import_minio(
         bool, typer.Option("--delete", help="Delete the copies of what MinIO has deleted.")
     ] = False,
     rights_only: Annotated[  # noqa: FBT002
-        bool, typer.Option("--rights-only", help="Copy only users, keys and policies.")
+        bool,
+        typer.Option(
+            "--rights-only", help="Only convert the users and policies of a 1.2.0 import."
+        ),
     ] = False,
     user: Annotated[str, typer.Option(help="The buckets' owner in CFS. Default: you.")] = "",
     volume: Annotated[str, typer.Option(help="The volume to copy into. Default: default.")] = "",
@@ -88,6 +91,8 @@ def import_minio(
         if removed and not delete:
             raise NotFound(f"{source.url} has no bucket {removed[0]}; check --bucket")
         names = _unmapped(directory, wanted or present, volume, tally)
+        if rights_only:
+            deployment = _without_revivals(directory, deployment, volume, tally)
         imported = _import_users(directory, deployment, owner, volume, tally)
         with Meter("import", unit="bytes", as_json=as_json) as meter:
             tally.advance = meter.advance
@@ -123,6 +128,32 @@ def _unmapped(directory: Path, wanted: list[str], volume: str, tally: Tally) -> 
     return names
 
 
+def _without_revivals(
+    directory: Path, deployment: Deployment, volume: str, tally: Tally
+) -> Deployment:
+    """Keep disabled what CFS has disabled, and disable the keys that it lacks: it may be in use."""
+    working = {row.access for row in call_admin(directory, admin.S3KeyList()).keys if row.enabled}
+    listed = call_admin(directory, admin.S3UserList(volume=volume))
+    users_off = {row.name for row in listed.users if not row.enabled}
+    groups_off = {row.name for row in listed.groups if not row.enabled}
+    for key in deployment.keys:
+        if key.enabled and key.access not in working:
+            tally.report(
+                "note",
+                f"access key {key.access} is disabled, because it did not work in CFS; to use it, "
+                f"run cfs s3 key set {key.access} --enable",
+            )
+    return deployment._replace(
+        keys=tuple(replace(k, enabled=k.enabled and k.access in working) for k in deployment.keys),
+        users=tuple(
+            replace(u, enabled=u.enabled and u.name not in users_off) for u in deployment.users
+        ),
+        groups=tuple(
+            replace(g, enabled=g.enabled and g.name not in groups_off) for g in deployment.groups
+        ),
+    )
+
+
 def _import_users(
     directory: Path, deployment: Deployment, owner: Identity, volume: str, tally: Tally
 ) -> admin.S3UsersImported:
@@ -140,6 +171,8 @@ def _import_users(
     tally.counts.users, tally.counts.keys = imported.users, imported.keys
     for name in imported.removed:
         tally.report("removed", name)
+    if imported.affected:
+        tally.report("changed", f"the rights of the access keys {', '.join(imported.affected)}")
     for message in imported.notes:
         tally.report("note", message)
     for message in imported.renamed:

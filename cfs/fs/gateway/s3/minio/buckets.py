@@ -28,13 +28,14 @@ from cfs.fs.gateway.s3.auth.admitted import ENFORCED, Admitted
 from cfs.fs.gateway.s3.auth.namespace import Namespace
 from cfs.fs.gateway.s3.minio.identities import Deployment
 from cfs.fs.gateway.s3.minio.objects import Copier, KeyCounts
-from cfs.fs.gateway.s3.minio.policies import bucket_policy
+from cfs.fs.gateway.s3.minio.policies import bucket_policy, is_generated, names_imported_keys
 from cfs.fs.gateway.s3.minio.source import Rejected, time_ms
 from cfs.fs.gateway.s3.objects.buckets import Buckets, Listed, is_bucket_name
 from cfs.fs.gateway.s3.objects.settings import (
     BucketConfiguration,
     ExpiryRule,
     check_size,
+    read_settings,
     write_setting,
 )
 from cfs.fs.gateway.s3.objects.tree import Principal, busy
@@ -92,17 +93,35 @@ class BucketImport:
             self._tally.counts.buckets += 1
 
     async def run_policy(self, name: str) -> None:
-        """Bring only the policy of a bucket up to date, if it has been imported."""
+        """Convert only the policy of an imported bucket, which may be in use by now."""
         try:
             for listed in await self._present([name]):
                 if await self._mark_of(listed) == self._deployment.id.encode():
                     bucket, rights = await self._directory(name), await self._policy(name)
                     if await self._successor(bucket) is not None:
                         raise _made_again()
-                    await self._write(bucket, rights)
+                    await self._convert(bucket, rights)
                     self._tally.counts.buckets += 1
         except CfsError as error:
             self._tally.fail(f"bucket {name}: {error}")
+
+    async def _convert(self, bucket: Admitted, rights: Mapping[str, Any]) -> None:
+        """Replace a policy that an import below level 13 has written, and open nothing."""
+        present, name = (await read_settings(self._files, bucket.ino)).policy, bucket.name
+        if present == rights["policy"]:
+            return
+        if is_generated(present):
+            await self._write(bucket, rights)
+            self._tally.report("changed", f"bucket {name} has the policy that it has in MinIO")
+        elif names_imported_keys(present):  # `mc anonymous set private` has left parts of it open
+            await self._write(bucket, {"author": None, "policy": ""})
+            self._tally.report(
+                "changed",
+                f"bucket {name} has no policy now, because its imported one was edited in CFS; if "
+                f"it needs one, take the statements from this: {present}",
+            )
+        else:
+            self._tally.omit(f"the policy of bucket {name}: it differs in CFS, and stays as it is")
 
     async def report_strangers(self) -> None:
         """Name the owner's other private buckets, if the imported policies apply to them."""

@@ -13,9 +13,10 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple
 
-from cfs.core.api.s3_users import BUILT_IN
+from cfs.core.api.s3_users import BUILT_IN, UIDS
 from cfs.fs.gateway.s3.auth import actions, identity_policy, policy
 from cfs.fs.gateway.s3.auth.policy import ARN
 from cfs.fs.gateway.s3.auth.policy_checks import check_operands
@@ -102,6 +103,24 @@ def bucket_policy(bucket: str, text: str, omit: Omit) -> BucketPolicy:
     parsed = policy.parse_policy(text, bucket)
     names_users = USER in text.lower() or any(one.principals != ("*",) for one in parsed)
     return BucketPolicy(text, names_users or not all(one.allows for one in parsed))
+
+
+def is_generated(text: str) -> bool:
+    """Return whether a bucket policy has exactly the form that an import below level 13 wrote."""
+    with suppress(ValueError, LookupError, TypeError, AttributeError):
+        statements = [
+            {"Principal": one.pop("Principal"), **json.loads(json.dumps(one, sort_keys=True))}
+            for one in json.loads(text)["Statement"]
+        ]
+        return text == json.dumps(
+            {"Version": LANGUAGE, "Statement": statements}, separators=(",", ":")
+        )
+    return False
+
+
+def names_imported_keys(text: str) -> bool:
+    """Return whether a bucket policy has a uid such as an import below level 13 gave each key."""
+    return any(int(number) in UIDS for number in re.findall(r'"(\d{10})"', text))
 
 
 def _evaluable(

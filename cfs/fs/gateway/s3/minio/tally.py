@@ -29,7 +29,7 @@ class Tally:
     """The counts of a pass, and the receivers of its messages and progress."""
 
     report: Callable[[str, str], None]
-    """Receives the kind of a message (`omitted`, `failed`, `removed` or `note`) and its text."""
+    """Receives the kind of a message (such as `omitted`, `failed` or `note`) and its text."""
     advance: Callable[[int, str], None] = lambda _bytes, _bucket: None
     counts: Counts = field(default_factory=Counts)
     _omitted: set[str] = field(default_factory=set)
