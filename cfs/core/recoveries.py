@@ -86,7 +86,8 @@ STATES = (
     State(
         "extended attributes",
         "rrr rrr r rm",
-        "A path or snapshot restore never makes an S3 bucket public.",
+        "A path or snapshot restore never makes an S3 bucket public. After a metadata restore, "
+        "bucket policies allow nothing until their [review](#review-the-credentials).",
         attributes=("xattr_bytes",),
     ),
     State("modification and access times", "rrr rrr r rm", attributes=("mtime_ns", "atime_ns")),
@@ -139,7 +140,8 @@ STATES = (
     State(
         "S3 keys, users, policies and buckets",
         "kkk kkr k rm",
-        "See [failback](sites-reference.md#settings-changed-at-the-old-primary) for the merge.",
+        "These are the named policies; a bucket's own is an extended attribute. See "
+        "[failback](sites-reference.md#settings-changed-at-the-old-primary) for the merge.",
         secrets=("s3",),
         grants_access=True,
     ),

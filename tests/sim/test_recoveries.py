@@ -79,7 +79,7 @@ def test_every_recovery_does_what_is_declared(scene, recoveries):
     assert f" {recoveries * len(STATES)} cells hold" in run(scene)
 
 
-@pytest.mark.parametrize("scene", ["stopped_storage", "unknown_class"])
+@pytest.mark.parametrize("scene", ["stopped_storage", "unknown_class", "withdrawn_policy"])
 def test_a_metadata_restore_without_the_newer_state_says_so(scene):
     run(scene)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 from typing import Annotated
 
@@ -11,10 +12,15 @@ import typer
 from cfs.cli.calls import call_admin
 from cfs.cli.commands.jobs import ADMIN, Directory
 from cfs.cli.output.report import Json, report
+from cfs.cli.propagation import wait_for_gateways
 from cfs.core.api import admin
+from cfs.core.errors import Unavailable
 from cfs.core.root.records import JobState
-from cfs.core.root.restore_review import KIND, Review
+from cfs.core.root.restore_review import KIND, POLICIES, Review
 from cfs.fs.display.escaping import one_line
+
+LISTING_S = 60
+"""How long the command waits for the list of bucket policies."""
 
 
 def review(
@@ -29,21 +35,40 @@ def review(
 
     If no surviving node knows which members, keys, tokens, users and exports were withdrawn after
     the backup, cfs status has a problem. Withdraw them again, then run this command with --done.
+    After a metadata restore, the list also has all bucket policies, which allow nothing until then.
     """
-    number, pending = find_review(directory)
-    if pending is None:
+    number, policies = _listed_policies(directory)
+    found = find_review(directory), (number, policies)
+    reviews = {number: pending for number, pending in found if pending is not None}
+    if not reviews:
         report("reviewed", "nothing waits for a review", as_json=as_json, changed=False)
     elif done:
-        call_admin(directory, admin.JobControl(id=number, action="cancel"))
+        for number in reviews:
+            call_admin(directory, admin.JobControl(id=number, action="cancel"))
+        if policies is not None:
+            wait_for_gateways()
         report("reviewed", "the review is done", as_json=as_json, changed=True)
     else:
-        report_review(pending, as_json=as_json)
+        reason = ", and ".join(pending.reason for pending in reviews.values())
+        names = tuple(name for pending in reviews.values() for name in pending.names)
+        count = sum(pending.count for pending in reviews.values())
+        report_review(Review(reason=reason, names=names, count=count), as_json=as_json)
 
 
-def find_review(directory: Path) -> tuple[int, Review | None]:
+def _listed_policies(directory: Path) -> tuple[int, Review | None]:
+    """Return the review of bucket policies once the leader has listed them. Raises Unavailable."""
+    for _ in range(LISTING_S):
+        number, pending = find_review(directory, POLICIES)
+        if pending is None or pending.count:
+            return number, pending
+        time.sleep(1)
+    raise Unavailable("the bucket policies are not listed yet; see cfs admin jobs, and try again")
+
+
+def find_review(directory: Path, kind: str = KIND) -> tuple[int, Review | None]:
     """Return the cluster's unfinished review, if any, with the number of its job."""
-    for job in call_admin(directory, admin.JobList()).jobs:
-        if job.kind == KIND and job.state not in (JobState.DONE, JobState.CANCELLED):
+    for job in reversed(call_admin(directory, admin.JobList()).jobs):  # a list follows its request
+        if job.kind == kind and job.state not in (JobState.DONE, JobState.CANCELLED):
             return job.id, msgspec.convert(job.spec, Review)
     return 0, None
 

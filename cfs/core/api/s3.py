@@ -90,6 +90,8 @@ class Access(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     users: Annotated[tuple[User, ...], Since(S3_USERS)] = ()
     groups: Annotated[tuple[Group, ...], Since(S3_USERS)] = ()
     policies: Annotated[tuple[Policy, ...], Since(S3_USERS)] = ()
+    unreviewed: Annotated[bool, Since(S3_USERS)] = False
+    """Whether bucket policies allow nothing, until their review after a restore; not stored."""
 
 
 class Entries(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -4,6 +4,8 @@ If no surviving node knows which rights were withdrawn since the copy, the recov
 it brought back, and the status has a problem until an administrator ends the review. Like the
 hold (`restore_hold`), the review is stored as a paused job, because every feature level has those.
 A recovery that cannot read the credentials leaves a running job, and the leader lists them.
+
+From level 13, every return to older metadata also leaves such a job for the bucket policies.
 """
 
 from __future__ import annotations
@@ -13,11 +15,14 @@ from typing import Any
 
 import msgspec
 
+from cfs.core import levels
 from cfs.core.kv import Writer
 from cfs.core.root import jobs, records
 from cfs.core.root.records import JobRecord, JobState
 
 KIND = "restore-review"
+POLICIES = "policy-review"
+"""The kind of the job during which bucket policies allow nothing."""
 COMMAND = "cfs admin review"
 NAMES_BYTES_MAX = jobs.SPEC_BYTES_MAX - 4096
 
@@ -60,20 +65,33 @@ class Review(msgspec.Struct, frozen=True, kw_only=True):
 def request(kv: Writer, reason: str, now_ms: int) -> None:
     """Ask the leader of a root group that has gone back for a review of all credentials."""
     begin(kv, Review.of(reason, ()), now_ms)
+    request_policies(kv, now_ms)
 
 
-def begin(kv: Writer, review: Review, now_ms: int) -> None:
+def request_policies(kv: Writer, now_ms: int) -> None:
+    """Suspend the bucket policies of a file system that has gone back, and have them listed."""
+    if records.get_counters(kv).level >= levels.S3_USERS:
+        reason = "bucket policies return with their directories; they allow nothing for now"
+        begin(kv, Review.of(reason, ()), now_ms, POLICIES)
+
+
+def key_of(kind: str, count: int) -> str:
+    """Return the key of a review's job. A request has another than the list that it starts."""
+    return kind if count else f"{kind} request"
+
+
+def begin(kv: Writer, review: Review, now_ms: int, kind: str = KIND) -> None:
     """Add a review to a root group that is being restored, in place of any unfinished one."""
     for job in jobs.read_jobs(kv):
-        if job.kind == KIND and not jobs.is_over(job):
+        if job.kind == kind and not jobs.is_over(job):
             kv.delete(records.long_key(records.JOB_PREFIX, job.number))
     counters = records.get_counters(kv)
     records.put_counters(kv, msgspec.structs.replace(counters, next_job=counters.next_job + 1))
     job = JobRecord(
         number=counters.next_job,
-        kind=KIND,
+        kind=kind,
         spec=review.spec,
-        key=KIND if review.count else f"{KIND} request",
+        key=key_of(kind, review.count),
         state=JobState.PAUSED if review.count else JobState.RUNNING,
         started_by="restore",
         started_ms=now_ms,

@@ -59,6 +59,7 @@ def adopt_access(
 
     The caller has adopted the revocations in the map.
     """
+    restore_review.request_policies(state, now_ms)
     copies = [(copy, source) for source in sources if (copy := _copy_of(source, vault))]
     newest = max((copy for copy, _ in copies), key=lambda copy: copy.position, default=None)
     if newest is not None and newest.position > backup:

@@ -11,10 +11,12 @@ from functools import partial
 from types import MappingProxyType
 
 from cfs.core.api.tier import TierSummary
+from cfs.core.root.restore_review import POLICIES
 from cfs.fs.membership.directory import Membership, NodeDirectory
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.access.disclosure import dependents
 from cfs.fs.root.access.features import Access
+from cfs.fs.root.access.policy_review import PolicyReview
 from cfs.fs.root.backups.features import Backups
 from cfs.fs.root.cluster.features import Cluster
 from cfs.fs.root.cluster.health.detector import Detector, Limits
@@ -117,6 +119,7 @@ class RootServer:
             *self.namespace.features,
             *self.storage.features,
             *access.features,
+            *self._policy_review(runtime),
             *self._volume_removal(runtime),
             *self._provisioning(runtime, cluster),
             self.backups.feature,
@@ -156,6 +159,10 @@ class RootServer:
             gateways=access.gateways.status,
             problem_kinds=PROBLEM_KINDS,
         )
+
+    def _policy_review(self, runtime: Runtime) -> list[Feature]:
+        trees = self.namespace.trees
+        return [] if trees is None else [PolicyReview(runtime, trees.client).feature]
 
     def _volume_removal(self, runtime: Runtime) -> list[Feature]:
         trees, users = self.namespace.trees, partial(dependents, runtime.vault)
@@ -201,6 +208,7 @@ class RootServer:
             incarnations=cluster.incarnations,
             stamp=cluster.rollback.exchange,
             before_poll=access.before_poll,
+            is_unreviewed=lambda: bool(runtime.jobs.active(POLICIES)),
             status=self.status,
             clock=runtime.clock,
             repairer=self.storage.stripes.repairer,

@@ -119,6 +119,7 @@ class RootService:
         problems_of: Callable[[int], Iterable[Problem]] = lambda _volume: (),
         stamp: Callable[[root.Heartbeat], Stamp | None] = lambda _heartbeat: None,
         before_poll: Callable[[], Awaitable[None]] | None = None,
+        is_unreviewed: Callable[[], bool] = lambda: False,
     ) -> None:
         """Build the dispatch table of the cluster-control RPCs.
 
@@ -129,6 +130,7 @@ class RootService:
         """
         self._session_key = session_key
         self._before_poll = before_poll
+        self._is_unreviewed = is_unreviewed
         self._replica = replica
         self._repairer = repairer
         self._avoid_leaders = avoid_leaders
@@ -209,6 +211,8 @@ class RootService:
             return root.GetVolumeKeysReply(keys=keys, cuts=cuts, root=volume.root, name=volume.name)
         wants_access = request.access and S3_KEYS.is_held_by(context.peer.role, scope)
         access = read_access(self._vault, state) if wants_access else None
+        if access and context.peer.role != Role.SITE and self._is_unreviewed():
+            access = msgspec.structs.replace(access, unreviewed=True)
         wants_smb = request.smb and SMB_SECRETS.is_held_by(context.peer.role, scope)
         wants_nfs = request.nfs and NFS_KEY.is_held_by(context.peer.role, scope)
         reply = root.GetVolumeKeysReply(

@@ -24,6 +24,7 @@ SCENES = {
         corners.recreated_parents,
         refusals.stopped_storage,
         refusals.unknown_class,
+        refusals.withdrawn_policy,
     )
 }
 RUN_S = 1800.0

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import json
+from typing import Any
+
 import trio
 
 from cfs.core.errors import Refused
 from cfs.core.root.records import JobState
+from cfs.fs.gateway.s3.auth.policy import ARN
 from tests.sim.pairs import mishaps, rights, steps
 from tests.sim.pairs.rig import Rig
+from tests.sim.pairs.s3 import BUCKET, S3
 from tests.sim.recoveries.scenes import has_review
 
 
@@ -40,6 +45,44 @@ async def stopped_storage(rig: Rig) -> None:
     await site.cfs("admin", "review", "--done")
     await trio.sleep(2)
     rig.require(not await has_review(site), "the review does not end")
+
+
+async def withdrawn_policy(rig: Rig) -> None:
+    """A bucket policy that was deleted after the backup allows nothing until its review."""
+    site = rig.primary
+    await site.command("s3_key_create", user="root", uid=0, gid=0)
+    public = {"Effect": "Allow", "Principal": "*", "Action": "s3:*", "Resource": f"{ARN}{BUCKET}/*"}
+
+    async def publish(files: Any) -> None:
+        await files.make_directories("/without-policy")
+        for request in (
+            (),
+            ("k", "", b"x"),
+            ("", "policy=", json.dumps({"Statement": public}).encode()),
+        ):
+            await S3(files).require("PUT", *request)
+
+    async def is_public(files: Any) -> bool:
+        s3 = S3(files)
+        await s3.require("GET", "k")
+        s3._signed = lambda *_: {}
+        return (await s3.request("GET", "k")).status == 200
+
+    await site.client(publish)
+    await mishaps.back_up_metadata(rig)
+    rig.require(await site.client(is_public), "the policy allows nothing")
+    await site.client(lambda files: S3(files).require("DELETE", "", "policy="))
+    await mishaps.first_start(rig, await mishaps.lose_and_restore(rig))
+    await mishaps.resume(rig, site)
+    await site.cfs("admin", "release")
+    rig.require(not await site.client(is_public), "the restore has opened the bucket")
+    await trio.sleep(60)
+    listed = "".join((await site.cfs("admin", "review")).lines)
+    rig.require(f"bucket {BUCKET}" in listed and "without-policy" not in listed, listed)
+    rig.require(await has_review(site), "the status asks for no review")
+    rig.require(not await site.client(is_public), "the bucket is open before its review")
+    await site.cfs("admin", "review", "--done")
+    rig.require(await site.client(is_public), "the policy stays suspended after its review")
 
 
 async def unknown_class(rig: Rig) -> None:

@@ -20,6 +20,7 @@ disclosure  what each member receives of the three tables, and what depends on a
 rights      the entries of the tables, as recoveries list and merge them
 copies      keeps the tables on the storage nodes, for a metadata restore
 review      the review of the credentials that a restore brought back
+policy_review  the review of the bucket policies that it brought back
 problems    the gateways' lines in `cfs status`
 kinds       the kinds of this package's problems in `cfs status`
 """

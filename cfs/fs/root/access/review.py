@@ -29,8 +29,8 @@ class Reviews:
             name=KIND,
             run=self._run,
             key=lambda _spec: KIND,
-            check=_check,
-            check_control=_check_control,
+            check=check_spec,
+            check_control=check_control,
             unit="entries",
         )
         self.feature = Feature(jobs=[kind], notes=self._problems)
@@ -65,23 +65,30 @@ class Reviews:
         return list(map(_problem, self._open()))
 
 
-def _problem(review: Review) -> Problem:
+def examples(review: Review) -> str:
+    """Name the first entries of a review, and count the others."""
     names = review.names[:EXAMPLES_MAX]
     more = f" and {review.count - len(names)} more" if review.count > len(names) else ""
+    return ", ".join(names) + more
+
+
+def _problem(review: Review) -> Problem:
     return Problem(
         kinds.RESTORE_UNREVIEWED,
         "a recovery brought back credentials that may have been withdrawn since its copy "
-        f"({', '.join(names)}{more}): check them with {COMMAND}",
+        f"({examples(review)}): check them with {COMMAND}",
     )
 
 
-def _check(spec: dict[str, Any]) -> None:
+def check_spec(spec: dict[str, Any]) -> None:
+    """Refuse the parameters of a job unless they are a review."""
     try:
         msgspec.convert(spec, Review)
     except msgspec.ValidationError:
         raise Malformed(f"only a recovery starts a {KIND} job") from None
 
 
-def _check_control(_job: Job, state: str, rate: int | None) -> None:
+def check_control(_job: Job, state: str, rate: int | None) -> None:
+    """Refuse to resume a review, or to give it a rate."""
     if state == JobState.RUNNING or rate is not None:
         raise Refused(f"a {KIND} job only waits: end it with {COMMAND} --done")

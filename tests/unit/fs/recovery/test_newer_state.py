@@ -8,10 +8,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from cfs.core import levels
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role
 from cfs.core.api.s3 import Entries, Key
 from cfs.core.kv import MemoryStore
-from cfs.core.root import jobs, records
+from cfs.core.root import jobs, records, restore_review
 from cfs.core.root.restore_review import Review
 from cfs.fs.recovery.first_start import members_among
 from cfs.fs.recovery.newer_state import Source, adopt_access
@@ -39,9 +40,11 @@ def source(position, packed, *, vault=VAULT, has_stayed_up=True):
 def restore(*sources):
     """Return the keys after the restore of a backup with two of them, and the listed ones."""
     state = MemoryStore()
+    records.put_counters(state, records.Counters(level=levels.newest()))
     records.put_secret(state, "s3", VAULT.wrap_named("s3", table("kept", "removed")))
     review = adopt_access(state, VAULT, sources, BACKUP, 1)
-    assert len(jobs.read_jobs(state)) == (review is not None)
+    kinds = [job.kind for job in jobs.read_jobs(state)]
+    assert kinds == [restore_review.POLICIES, *[restore_review.KIND] * (review is not None)]
     return [key.access for key in ACCESS.read(VAULT, state).keys], review and review.names
 
 

@@ -224,6 +224,8 @@ class _Decision:
             message = f"user {intent.user.user} may not {intent.action} in bucket {bucket.name}"
             if intent.user.s3_user:
                 message += f": a policy allows it, but not the file permissions of uid {self._uid}"
+        if self._access.unreviewed and bucket.settings.policy:
+            message += "; after a restore, the bucket's policy waits for cfs admin review"
         raise S3Error("AccessDenied", message)
 
     async def _sponsored(self, *, published: bool) -> Admitted | None:

@@ -187,6 +187,8 @@ def _verdicts(
                 f"{PREFIX.decode()}policy BUCKET"
             )
         raise S3Error("AccessDenied", message)
+    if access.unreviewed:
+        return dict.fromkeys(verdicts, Verdict.SILENT)
     if settings.block.restrict and policy.is_public(text, name):
         return {a: Verdict.SILENT if v is Verdict.EVERYBODY else v for a, v in verdicts.items()}
     return verdicts

@@ -72,6 +72,7 @@ def divided(table: Access, volumes: ServedVolumes) -> dict[int, Namespace]:
             buckets=tuple(buckets[number]),
             private=table.private,
             origins=table.origins,
+            unreviewed=table.unreviewed,
             users=tuple(users[number]),
             active=active[number],
             volume=number,

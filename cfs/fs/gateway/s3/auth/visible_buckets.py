@@ -87,6 +87,8 @@ class VisibleBuckets:
 
     async def _is_named(self, key: Key, access: Namespace, action: str, name: str) -> bool:
         """Return whether a bucket's policy names a key's user for an action."""
+        if access.unreviewed:
+            return False
         with suppress(Corrupt):
             text = policy.for_users(await self._buckets.settings(name, access))
             return bool(text) and policy.grants_by_name(text, name, action, names_of(key, access))

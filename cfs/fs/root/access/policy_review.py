@@ -1,0 +1,107 @@
+"""Suspends and lists the bucket policies that a metadata restore has brought back.
+
+A bucket's policy is an attribute of its directory, so no storage node knows of its withdrawal.
+While this job lasts, the gateways apply only the denials of bucket policies. It ends at once if no
+bucket has one, and otherwise waits with their list, like the review of credentials (`review`).
+"""
+
+from __future__ import annotations
+
+import errno
+import stat
+from collections.abc import AsyncIterator
+from typing import Any
+
+import msgspec
+import trio
+
+from cfs.core.api.volumes import DEFAULT_NAME, Phase
+from cfs.core.errors import CfsError, Unavailable, suppress_errno
+from cfs.core.ids import DEFAULT_VOLUME, ROOT_INO
+from cfs.core.root import volumes
+from cfs.core.root.records import JobState
+from cfs.core.root.restore_review import COMMAND, POLICIES, Review, key_of
+from cfs.fs.client import bucket_settings
+from cfs.fs.client.files import Files
+from cfs.fs.root.access import kinds
+from cfs.fs.root.access.review import check_control, check_spec, examples
+from cfs.fs.root.access.s3 import ACCESS
+from cfs.fs.root.namespace.volumes import OpenClient
+from cfs.fs.root.runtime.feature import Feature
+from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
+from cfs.fs.root.runtime.problems import Problem
+from cfs.fs.root.runtime.runtime import Runtime
+
+
+class PolicyReview:
+    """The root leader's side of the review. Cancelling the job ends it."""
+
+    def __init__(self, runtime: Runtime, client: OpenClient) -> None:
+        self._runtime = runtime
+        self._jobs = runtime.jobs
+        self._client = client
+        kind = JobKind(
+            name=POLICIES,
+            run=self._run,
+            key=lambda spec: key_of(POLICIES, spec["count"]),
+            check=check_spec,
+            check_control=check_control,
+            unit="entries",
+        )
+        self.feature = Feature(jobs=[kind], notes=self._problems)
+
+    async def _run(self, job: Job, _context: JobContext) -> dict[str, Any]:
+        if job.spec["count"]:
+            await self._jobs.control(job.number, state=JobState.PAUSED)
+            await trio.sleep_forever()
+        try:
+            async with self._client() as files:
+                names = [name async for name in self._with_policies(files)]
+        except CfsError as error:  # a failed job would leave the policies suspended, and unlisted
+            raise Unavailable(f"the buckets cannot be read yet: {error}") from error
+        if names and not self._open():
+            review = Review.of(job.spec["reason"], names)
+            await self._jobs.start(POLICIES, review.spec, started_by="restore")
+        return {}
+
+    async def _with_policies(self, files: Files) -> AsyncIterator[str]:
+        state = await self._runtime.replica.read()
+        mapped = [b for b in ACCESS.read(self._runtime.vault, state).buckets if b.path]
+        others = [
+            (v.number, v.name, v.root) for v in volumes.read_all(state) if v.phase == Phase.READY
+        ]
+        for number, volume, root in [(DEFAULT_VOLUME, DEFAULT_NAME, ROOT_INO), *others]:
+            paths = {bucket.name: bucket.path for bucket in mapped if bucket.volume == number}
+            async for page in files.pages(root):
+                names = (e.name.decode(errors="replace") for e in page if stat.S_ISDIR(e.kind))
+                paths = {name: name for name in names} | paths
+            for name, path in sorted(paths.items()):
+                if await _has_policy(files, root, path):
+                    yield f"the policy of S3 bucket {name}" + f" of volume {volume}" * bool(number)
+
+    def _open(self) -> list[Review]:
+        specs = (job.spec for job in self._jobs.active(POLICIES) if job.spec["count"])
+        return [msgspec.convert(spec, Review) for spec in specs]
+
+    def _problems(self) -> list[Problem]:
+        return [
+            Problem(
+                kinds.RESTORE_UNREVIEWED,
+                "bucket policies allow nothing, because a recovery may have brought back withdrawn "
+                f"ones ({examples(review)}): check them with {COMMAND}",
+            )
+            for review in self._open()
+        ]
+
+
+async def _has_policy(files: Files, root: int, path: str) -> bool:
+    """Return whether a bucket may have a policy. Only gateways know which links to follow."""
+    ino = root
+    with suppress_errno(errno.ENOENT, errno.ENOTDIR):
+        for name in filter(None, path.split("/")):
+            attr = await files.lookup(ino, name.encode(errors="surrogateescape"))
+            if stat.S_ISLNK(attr.mode):
+                return True
+            ino = attr.ino
+        return await files.find_xattr(ino, bucket_settings.PREFIX + b"policy") is not None
+    return False
