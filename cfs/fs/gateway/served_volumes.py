@@ -24,7 +24,7 @@ class ServedVolumes:
     ) -> None:
         self.rates = VolumeRates(shared)
         self._fetch = fetch
-        self._epoch = 0
+        self._epoch = self._begun = self._loaded = 0
         self._by_number: dict[int, Volume] = {}
         self._fetching = trio.Lock()
 
@@ -56,10 +56,16 @@ class ServedVolumes:
         )
 
     async def _refresh(self) -> None:
+        """Return once the table is as new as this call; concurrent calls share one fetch."""
         if self._fetch is None:
             return
+        wanted = self._begun + 1
         async with self._fetching:
+            if self._loaded >= wanted:
+                return
+            self._begun += 1
             table = await self._fetch()
+            self._loaded = self._begun
             self._epoch = table.epoch
             self._by_number = {v.number: v for v in table.volumes if v.phase == Phase.READY}
             self.rates.set_limits({n: volume.limits for n, volume in self._by_number.items()})

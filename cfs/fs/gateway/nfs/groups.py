@@ -8,6 +8,7 @@ import pwd
 import trio
 
 from cfs.core.api.meta import Caller
+from cfs.net.keyed_locks import KeyedLocks
 from cfs.net.oncrpc.message import GROUPS_MAX
 
 FULL = GROUPS_MAX - 1
@@ -29,21 +30,23 @@ class Groups:
 
     def __init__(self) -> None:
         self._cache: dict[Caller, tuple[float, Caller]] = {}
+        self._callers = KeyedLocks()
         self._lookups = trio.CapacityLimiter(LOOKUPS_MAX)
 
     async def complete(self, caller: Caller) -> Caller:
         """Add the user's groups that an NFS client may have omitted from its AUTH_SYS list."""
         if len(caller.groups) < FULL:
             return caller
-        cached = self._cache.get(caller)
-        if cached is None or trio.current_time() >= cached[0]:
-            known = await trio.to_thread.run_sync(
-                _groups_of, caller.uid, abandon_on_cancel=True, limiter=self._lookups
-            )
-            if len(self._cache) >= CACHE_MAX:
-                self._cache.clear()
-            complete = Caller(caller.uid, caller.gid, tuple(sorted({*caller.groups, *known})))
-            cached = self._cache[caller] = trio.current_time() + CACHE_S, complete
+        async with self._callers.hold(caller):  # concurrent calls share one lookup
+            cached = self._cache.get(caller)
+            if cached is None or trio.current_time() >= cached[0]:
+                known = await trio.to_thread.run_sync(
+                    _groups_of, caller.uid, abandon_on_cancel=True, limiter=self._lookups
+                )
+                if len(self._cache) >= CACHE_MAX:
+                    self._cache.clear()
+                complete = Caller(caller.uid, caller.gid, tuple(sorted({*caller.groups, *known})))
+                cached = self._cache[caller] = trio.current_time() + CACHE_S, complete
         return cached[1]
 
 

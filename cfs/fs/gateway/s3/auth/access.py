@@ -24,6 +24,7 @@ from cfs.core.ids import DEFAULT_VOLUME
 from cfs.fs.gateway.s3.auth.namespace import NOWHERE, Namespace, divided
 from cfs.fs.gateway.s3.auth.sessions import TemporaryKey
 from cfs.fs.gateway.served_volumes import ServedVolumes
+from cfs.net.keyed_locks import KeyedLocks
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
 from cfs.net.system import SystemClock
@@ -71,6 +72,7 @@ class AccessTable:
         self._fetch = fetch
         self._groups = groups
         self._current: dict[tuple[str, int], tuple[int, ...] | None] = {}
+        self._looking_up = KeyedLocks()
         self.seal = b""
         """The key of session tokens; empty if the cluster has none."""
         self.oidc = Oidc()
@@ -129,7 +131,9 @@ class AccessTable:
             return key
         cache, user = self._current, (key.user, key.uid)
         if user not in cache:
-            cache[user] = await self._groups(key)
+            async with self._looking_up.hold(user):  # concurrent requests share one lookup
+                if user not in cache:
+                    cache[user] = await self._groups(key)
         groups = cache[user]
         if groups is not None and isinstance(key, TemporaryKey) and key.account:
             groups = key.account.groups(groups)
