@@ -281,6 +281,29 @@ def test_one_of_two_metadata_nodes_is_restored_without_proof_and_heals_its_key(t
         assert (cluster.mount / "file").read_text() == SECRET
 
 
+@pytest.mark.acceptance
+def test_a_recovery_that_rewrites_the_log_does_not_overtake_a_newer_copy(tmp_path, new_disk):
+    disks = [new_disk() for _ in range(2)]
+    with running(tmp_path, *OPTIONS, *as_options(disks)) as cluster:
+        wait_for_mirror(cluster, 2)
+        admin(cluster, "set", "lock_grace_s", 1)
+        for number in range(30):
+            write_durably(cluster.mount / f"old{number}", os.urandom(8000))
+        meta = cluster.state / "meta1"
+        with paused(cluster.pid("meta1")):
+            shutil.copytree(meta, tmp_path / "snapshot", ignore=shutil.ignore_patterns("run.pid"))
+        write_durably(cluster.mount / "file", SECRET.encode())
+        cluster.down()
+        shutil.rmtree(meta)
+        (tmp_path / "snapshot").rename(meta)
+        cfs("node", "recover-meta", "--dir", meta, "--accept-loss")
+        output = cfs("serve", "meta", "--dir", meta, check=False, timeout=WAIT_S).stderr
+        assert "has later changes" in output
+        restore_meta(cluster, meta.rename(tmp_path / "old") / "master.key", disks)
+        cluster.up(*as_options(disks))
+        assert (cluster.mount / "file").read_text() == SECRET
+
+
 def damage(path, text):
     """Flip a bit in every occurrence of a text, in place."""
     with path.open("r+b", buffering=0) as file:

@@ -200,7 +200,7 @@ def _recover(directory: Path, *, confirmed: bool, as_json: bool) -> None:
             raise Refused(
                 "nothing was changed. Changes acknowledged after these entries will be "
                 "lost; run again with --accept-loss if the other nodes are permanently "
-                "gone"
+                "gone. If this is the only metadata node, cfs node restore-meta loses less"
             )
         survivor.make_sole_voter()
     report(

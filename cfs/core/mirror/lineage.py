@@ -3,6 +3,7 @@
 A node whose disk has gone back in time makes progress again, and soon overtakes the copies of its
 lost history. So a copy is not compared with the node's present state, but with the state in which
 the node began its first *run* after the copy's last write. A run lasts from a start to a stop.
+A command that rewrites a stopped node is a run too.
 """
 
 from __future__ import annotations

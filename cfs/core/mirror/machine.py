@@ -1,7 +1,7 @@
 """Decides when the copies of a mirror are made, read back and deleted, and when the node stops.
 
 * A newer copy stops the node, and nothing is changed from then on.
-* An unknown copy is never touched.
+* An unknown copy is never touched, and one of an earlier run stays while deletions are held.
 * A copy that may be complete goes only when the mirror is not wanted, or when another has been read
   back and replayed *since the reason arose*. So a disk that is missing from a list keeps its copy
   until a listed disk has a better one.
@@ -65,6 +65,7 @@ class Stored(NamedTuple):
     path: str
     verdict: Verdict
     is_marked_current: bool
+    is_of_this_run: bool = False
 
 
 class Observed(msgspec.Struct, frozen=True, kw_only=True):
@@ -79,6 +80,8 @@ class Observed(msgspec.Struct, frozen=True, kw_only=True):
     """In the order of their creation."""
     stored: tuple[Stored, ...]
     is_busy: bool
+    is_held: bool = False
+    """Whether deletions wait for the operator, after a recovery."""
 
 
 class Checked(msgspec.Struct, frozen=True):
@@ -198,7 +201,8 @@ class Machine:
         effects += (Delete(copy.path) for copy in now.stored if copy.verdict is Verdict.PARTIAL)
         if not now.wanted:
             self.is_source_damaged = False
-            return [*effects, *(Delete(c.path) for c in older), *(Retire(c.path) for c in now.live)]
+            effects += (Delete(copy.path) for copy in older if not _is_held(copy, now))
+            return [*effects, *(Retire(copy.path) for copy in now.live)]
         return effects + self._maintain(now, older)
 
     def _maintain(self, now: Observed, older: list[Stored]) -> list[Effect]:
@@ -208,7 +212,8 @@ class Machine:
         targets = self._targets(now, holders)
         unproven: list[Live] = []
         for copy in older:
-            if self._is_replaced(copy.path, list(holders.values()), unproven):
+            successors = list(holders.values())
+            if not _is_held(copy, now) and self._is_replaced(copy.path, successors, unproven):
                 effects.append(Delete(copy.path))
             elif copy.is_marked_current:
                 effects.append(Outdate(copy.path))
@@ -280,6 +285,10 @@ class Machine:
             self._surplus |= {c.path: self._round for c in now.live if c.disk in targets}
             return Fill(tuple(targets))
         return Check(unproven[0].path) if unproven else None
+
+
+def _is_held(copy: Stored, now: Observed) -> bool:
+    return now.is_held and not copy.is_of_this_run
 
 
 def _size_limit(copy: Live, now: Observed) -> int:

@@ -15,8 +15,10 @@ import trio
 from cfs.core import levels
 from cfs.core.api.cluster import Role
 from cfs.core.errors import CfsError, Refused, Unavailable
+from cfs.core.ids import ROOT_GROUP
 from cfs.core.kv import ViewableStore
 from cfs.core.place.replicas import REPLICAS
+from cfs.core.root import restore_hold
 from cfs.fs.disk import media
 from cfs.fs.disk.port import Directory
 from cfs.fs.disk.whole import RealStateFile, StateFile
@@ -201,11 +203,14 @@ class MetaMirror(ports.Mirror):
                 return False
 
     def _need(self, host: Host) -> Need:
+        root = host.groups.get(ROOT_GROUP)  # after a recovery, the stored map lags behind it
+        is_held = root is not None and not root.paused and restore_hold.is_held(root.state)
         return Need(
             wanted=self._wanted(host),
             used_bytes=host.log.bytes_used() + self.store.bytes_used(),
             level=self._process.view.map.level,
             has_peer=all(len(group.state.config.voters) > 1 for group in host.groups.values()),
+            is_held=is_held or self._process.view.map.held,
         )
 
     def _wanted(self, host: Host | None) -> int:

@@ -157,7 +157,8 @@ class Chooser:
         marks = dict.fromkeys(later, REJECTED)
         for copy in self._of(node_id):
             is_behind = (chosen.ending.run, 0) <= copy.last.position < chosen.last.position
-            if copy.last.position > chosen.last.position or copy in rivals:
+            is_cut = copy is chosen and bool(choice.replay.damage)  # its log may lose its tail
+            if copy.last.position > chosen.last.position or copy in rivals or is_cut:
                 marks[copy.path] = REJECTED
             elif copy.path.suffix == CURRENT and (is_behind or copy in self._damaged):
                 marks[copy.path] = OUTDATED

@@ -7,8 +7,9 @@ has several processes, each group continues in the one with the most recent repl
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 
 import msgspec
 
@@ -16,16 +17,21 @@ from cfs.core.api.cluster import Node
 from cfs.core.errors import NotFound, Refused
 from cfs.core.ids import ROOT_GROUP, ShardId, group_of
 from cfs.core.kv import MemoryStore
+from cfs.core.mirror.lineage import Mark
 from cfs.core.raft.membership import encode_config
 from cfs.core.raft.message import Config, EntryKind, LogEntry
 from cfs.core.root import records, restore_review
 from cfs.core.root.records import NodeRecord
 from cfs.fs.disk.real import RealDirectory
+from cfs.fs.disk.whole import RealStateFile
 from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.membership.process_directory import process_directories
 from cfs.fs.meta.log.wal import Replayed, Wal
 from cfs.fs.meta.log.wal_format import Kind, Record
+from cfs.fs.meta.mirror import history
+from cfs.fs.meta.mirror.copies import Copies
+from cfs.fs.meta.mirror.sources import MirroredLog
 from cfs.fs.meta.state.group_record import (
     GroupRecord,
     encode_group,
@@ -36,6 +42,7 @@ from cfs.fs.meta.state.state import GroupState, State
 from cfs.fs.meta.state.tracker import HEADER_KEY
 from cfs.fs.node.processes import require_stopped
 from cfs.fs.recovery.restore import replace_records, rewrite_root
+from cfs.net.system import SystemClock, SystemEntropy
 
 
 def require_all_groups(name: str, held: Collection[int], shard_count: int) -> None:
@@ -49,11 +56,18 @@ def require_all_groups(name: str, held: Collection[int], shard_count: int) -> No
 
 
 class Survivor:
-    """The logs and states of a stopped metadata node, by process id."""
+    """The logs and states of a stopped metadata node, by process id.
+
+    Each of `record_runs` is called before anything is changed.
+    """
 
     def __init__(
-        self, opened: Mapping[int, tuple[Wal, State]], shard_processes: Mapping[int, Node]
+        self,
+        opened: Mapping[int, tuple[Wal, State]],
+        shard_processes: Mapping[int, Node],
+        record_runs: Sequence[Callable[[], None]] = (),
     ) -> None:
+        self._record_runs = record_runs
         self._opened = opened
         self._shard_processes = shard_processes
         found = sorted(
@@ -67,6 +81,8 @@ class Survivor:
 
     def make_sole_voter(self) -> None:
         """Rewrite the logs and states so that each Raft group has only one voter, on this node."""
+        for record_run in self._record_runs:
+            record_run()
         nodes = self._shard_processes
         moved = {g: nodes[process] for g, process in self._holders.items() if process in nodes}
         for process, (log, state) in self._opened.items():
@@ -96,14 +112,18 @@ def open_survivor(node_directory: NodeDirectory, main_id: int = 0) -> Iterator[S
         require_stopped(process.path, nodes[process.node_id].name)
         paths[process.node_id] = process.path
     with ExitStack() as stack:
-        opened = {
-            node_id: (
-                stack.enter_context(closing(Wal(RealDirectory(path / "wal")))),
-                State(stack.enter_context(closing(LmdbStore(path / "state")))),
+        opened, record_runs = {}, []
+        for node_id, path in paths.items():
+            files = MirroredLog(RealDirectory(path / "wal"), Copies(SystemClock(), SystemEntropy()))
+            log = stack.enter_context(closing(Wal(files)))
+            state = State(stack.enter_context(closing(LmdbStore(path / "state"))))
+            opened[node_id] = log, state
+            start = Mark(
+                {n: group.applied for n, group in state.groups.items()}, files.recovered_end
             )
-            for node_id, path in paths.items()
-        }
-        yield Survivor(opened, nodes)
+            file = RealStateFile(path / history.FILE_NAME)
+            record_runs.append(partial(history.record_run, file, start, files.copies.now_s()))
+        yield Survivor(opened, nodes, record_runs)
 
 
 def _recency(replayed: Replayed) -> tuple[int, int, int]:

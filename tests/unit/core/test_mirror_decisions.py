@@ -152,6 +152,15 @@ def test_a_copy_that_returns_after_its_deletion_needs_another_check(stage):
     assert stage.observe(stored=(OLD_COPY,)) == [Check("a1")]
 
 
+@pytest.mark.parametrize("wanted", [2, 0])
+@pytest.mark.parametrize("is_of_this_run", [False, True])
+def test_a_hold_keeps_the_copies_of_earlier_runs(stage, wanted, is_of_this_run):
+    stage.observe(stored=(OLD_COPY._replace(is_of_this_run=is_of_this_run),))
+    stage.step(Checked("a1", is_intact=True))
+    assert (Delete(OLD_COPY.path) in stage.observe(is_held=True, wanted=wanted)) == is_of_this_run
+    assert Delete(OLD_COPY.path) in stage.observe(is_held=False)
+
+
 def test_a_damaged_or_incomplete_copy_replaces_nothing(stage):
     unusable = tuple(each._replace(is_usable=False) for each in stage.now["disks"])
     stage.observe(stored=(OLD_COPY,), disks=unusable)

@@ -26,7 +26,7 @@ import msgspec
 
 from cfs.core import levels
 from cfs.core.formats import UNREADABLE, Format, check_of, read_json
-from cfs.core.mirror.lineage import Run
+from cfs.core.mirror.lineage import Mark, Run
 from cfs.fs.disk.whole import StateFile
 
 FILE_NAME = "mirror-runs.json"
@@ -105,6 +105,16 @@ class History:
         if (contents := Contents(self.runs, self.disks, self._key, *later)) != self._saved:
             self._file.write(encode(contents))
             self._saved = contents
+
+
+def record_run(file: StateFile, start: Mark, now_s: int) -> None:
+    """Durably add the run of a command that is about to change a stopped node. Raises OSError.
+
+    Its writes would otherwise pass for progress of the last run, beyond that of a newer copy.
+    """
+    if (known := decode(file.read())).runs:
+        run = Run(max(now_s, known.runs[-1].number) + 1, start)
+        file.write(encode(msgspec.structs.replace(known, runs=[*known.runs, run][-RUNS_MAX:])))
 
 
 def is_later_move(number: int, runs: Sequence[Run], moves: Sequence[int]) -> bool:

@@ -102,6 +102,8 @@ class Need(NamedTuple):
     """The cluster's feature level."""
     has_peer: bool = False
     """Whether another metadata node has all changes too."""
+    is_held: bool = False
+    """Whether deletions wait for the operator, after a recovery."""
 
 
 class Mirror:
@@ -392,6 +394,7 @@ class Mirror:
     def _step(self, need: Need, *, is_busy: bool) -> None:
         verdicts, disks = self._verdicts(need), dict(self._survey.states())
         live = {str(copy.path): copy for copy in self._copies.current}
+        earlier = {copy.path for _, copy in self._survey.readable()}
         observed = machine.Observed(
             now_s=self._copies.now_s(),
             wanted=need.wanted,
@@ -399,9 +402,11 @@ class Mirror:
             disks=tuple(disks.values()),
             live=tuple(map(_describe_live, live.values())),
             stored=tuple(
-                machine.Stored(str(p), v, p.suffix == CURRENT) for p, v in verdicts.items()
+                machine.Stored(str(p), v, p.suffix == CURRENT, p not in earlier)
+                for p, v in verdicts.items()
             ),
             is_busy=is_busy,
+            is_held=need.is_held,
         )
         self._is_needed = bool(need.wanted) and not need.has_peer
         self._kept = [path for path, verdict in verdicts.items() if verdict is Verdict.UNKNOWN]

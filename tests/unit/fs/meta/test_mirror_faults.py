@@ -1,7 +1,7 @@
 """The mirror deletes nothing without evidence, and a restore claims nothing without proof."""
 
 import errno
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -10,6 +10,7 @@ import pytest
 from cfs.core import levels
 from cfs.core.errors import Corrupt, NotFound, Refused, Unavailable
 from cfs.core.mirror import machine as decisions
+from cfs.core.mirror.lineage import Mark
 from cfs.core.mirror.machine import RENEW_S, RETRY_S, Device
 from cfs.fs.meta.log.wal import LogFailed, Wal
 from cfs.fs.meta.log.wal_format import Kind, Record
@@ -404,6 +405,22 @@ def test_a_newer_copy_survives_restarts_of_the_node_without_its_disk(level):
         with pytest.raises(MustRestore):
             machine.tend()
     assert files.items() <= files_of(machine).items()
+
+
+@pytest.mark.parametrize("is_reverted", [True, False])
+def test_the_writes_of_a_command_do_not_count_as_progress_of_the_last_run(is_reverted):
+    machine = mirrored()
+    snapshot, start = machine.snapshot(), Mark({GROUP: machine.applied}, machine.mirror.log.end)
+    if is_reverted:
+        machine.write(3)
+    machine.revert(snapshot)
+    history.record_run(machine.history, start, machine.now_s)
+    log = Wal(machine.system)
+    for _ in range(30):
+        log.write([Record(Kind.DOUBT, GROUP, False)])
+    with pytest.raises(MustRestore) if is_reverted else nullcontext():
+        machine.start()
+        assert_whole(machine)
 
 
 def test_a_copy_that_is_newer_only_in_its_log_stops_the_node():
