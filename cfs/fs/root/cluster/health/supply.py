@@ -335,7 +335,18 @@ class Supply:
         ]
         stored = sum(disk.stored for disk in disks)
         needed = max(stored, self.loads[node_id] * self.position_bytes) if rebuilt else stored
-        return math.floor((share * self._stackable(node_id, spaces) - needed) / self.position_bytes)
+        usable = self._stackable(node_id, spaces)
+        if rebuilt and (free := self._free_on_replacements(node_id)):
+            usable = max(usable, stored + free)  # replicas are not limited by the smallest disk
+        return math.floor((share * usable - needed) / self.position_bytes)
+
+    def _free_on_replacements(self, node_id: int) -> int:
+        """Return the free space of a node's new disks that could hold the data of any other."""
+        record, disks = self._records[node_id], self._disks[node_id]
+        most = max((disk.stored for disk in disks), default=0)
+        new = (disk for disk in disks if disk.disk_id not in record.disks[: record.disk_count])
+        roomy = (disk for disk in new if disk.stored + disk.free >= most)
+        return 0 if node_id in self._shrunk else sum(disk.free for disk in roomy)
 
     def _average(self) -> float:
         members = [node_id for node_id in self._disks if self.loads[node_id]]

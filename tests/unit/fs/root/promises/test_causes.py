@@ -142,6 +142,18 @@ async def test_the_warnings_of_an_earlier_release_about_a_disk_have_one_line(sta
     assert FAILED.format(1) in line
 
 
+@staged(machines=((100, 100, 40),))
+async def test_a_rebuild_that_fits_is_not_called_blocked(stage):
+    """The two larger disks also hold replicas, which were written when the small one was full."""
+    stage.is_slow = True
+    new = disk("/s1/new", used=0.3, lost_ms=stage.now_ms)
+    stage.nodes["s1"].disks = [new, disk("/s1/2", used=0.9), disk("/s1/3", 40, used=1.0)]
+    stage.nodes["s1"].store = {"lost_ms": stage.now_ms}
+    status = await status_of(stage)
+    assert "rebuild_blocked" not in status.problem_kinds
+    assert "follow the rebuild" in str(status.causes)
+
+
 @staged(machines=ONE_MACHINE)
 async def test_a_full_machine_has_one_line(stage):
     stage.nodes["s1"].disks = [
