@@ -123,6 +123,7 @@ async def fill(scene: Scene, prefix: str, count: int = 10_000) -> None:
             except FsError as error:
                 if error.errno != errno.ENOSPC:
                     raise
+                assert (await files.statfs()).available < 2 * FILE_BYTES
                 await files.unlink(ROOT_INO, path[1:].encode())
                 return
             scene.files[path] = data

@@ -286,9 +286,12 @@ class Attributes:
         if attr is None and ino:
             with contextlib.suppress(FsError):  # removed in the meantime, or in a snapshot
                 attr = await self._names.getattr(ino)
-        space = client.space.of_class(attr.storage_class if attr else "")
+        space = client.space.of_class(storage_class := attr.storage_class if attr else "")
         free = max(0, space.free - client.buffer.used)
-        totals = msgspec.structs.replace(totals, capacity=space.capacity, free=free, available=free)
+        available = max(0, client.space.headroom(storage_class))
+        totals = msgspec.structs.replace(
+            totals, capacity=space.capacity, free=free, available=available
+        )
         if attr is None and client.root != ROOT_INO:
             attr = await self._names.getattr(client.root)
         if attr is None:

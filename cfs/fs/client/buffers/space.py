@@ -124,7 +124,7 @@ class Space:
         if age_s >= STALE_S or now < self._full_until.get(storage_class, -math.inf):
             return False
         self._forget_stored()
-        left = self._headroom(storage_class) - self._stored_bytes - count
+        left = self.headroom(storage_class) - self._stored_bytes - count
         if age_s < self._limits.space_age_s:
             return left >= 0
         if left < AMPLE:
@@ -177,13 +177,13 @@ class Space:
         while not (admitted := self.admits(count, storage_class)):
             pending = self.of_class(storage_class).pending
             has_waited = trio.current_time() >= (deadline if pending else until)
-            if has_waited or self._headroom(storage_class) + pending < count:
+            if has_waited or self.headroom(storage_class) + pending < count:
                 break
             await trio.sleep(UNKNOWN_RETRY_S)
             await self.totals()
         return admitted
 
-    def _headroom(self, storage_class: str) -> int:
+    def headroom(self, storage_class: str) -> int:
         """Return the cluster's reported free space minus a margin and this client's dirty data.
 
         That much may be buffered if the statistics include all stored data.
