@@ -12,6 +12,7 @@ from collections.abc import Mapping
 
 from cfs.core.api.volumes import Limits
 from cfs.core.ids import ALL_VOLUMES
+from cfs.net.identity import memory_file
 from cfs.net.pacer import STATE_BYTES, TokenBucket
 
 WAITING_MAX = 48
@@ -22,7 +23,7 @@ ALL_WAITING_MAX = 256
 
 def create_shared() -> int:
     """Return the descriptor of a sparse file in memory, through which processes share limits."""
-    descriptor = os.memfd_create("cfs-volume-rates")
+    descriptor = memory_file(b"volume-rates")
     os.ftruncate(descriptor, 2 * ALL_VOLUMES * STATE_BYTES)
     return descriptor
 
