@@ -54,6 +54,11 @@ REACH_LIMIT_S = 2.0
 The remote kernel accepts within this time however busy its processes are. Otherwise the link is
 down, and a new attempt gets through sooner than the next SYN retransmission.
 """
+REACH_AGAIN_LIMIT_S = 5.0
+"""The same after a failure, because the link's round trip may be that long.
+
+Linux retransmits a SYN after 1 and 3 s, so a link that returns is noticed just as soon.
+"""
 ATTEMPT_DELAY_S = 0.25
 """Delay between connection attempts to a host's addresses (RFC 8305)."""
 HANDSHAKE_LIMIT_S = 5.0
@@ -383,6 +388,8 @@ class TlsTransport:
         self._opened_while_expired: weakref.WeakSet[TlsConnection] = weakref.WeakSet()
         self._open: weakref.WeakSet[TlsConnection] = weakref.WeakSet()
         self._authorities: tuple[bytes, ...] = ()
+        self._unreached: set[tuple[str, int]] = set()
+        """The addresses to which the last TCP connection failed, or was slow."""
         self.reload(identity)
 
     def reload(self, identity: Identity) -> None:
@@ -422,11 +429,16 @@ class TlsTransport:
 
     async def connect(self, host: str, port: int) -> TlsConnection:
         """Open a mutually authenticated TLS connection. Raises Unavailable or Refused."""
+        limit_s = REACH_AGAIN_LIMIT_S if (host, port) in self._unreached else REACH_LIMIT_S
+        self._unreached.add((host, port))  # first, because the caller's timeout may end the attempt
+        began = trio.current_time()
         try:
-            sock = await _reach(await self.resolver.resolve(host, port), self._protocol)
+            sock = await _reach(await self.resolver.resolve(host, port), self._protocol, limit_s)
         except OSError as error:
             reason = errno.errorcode.get(error.errno or 0) or error.strerror or error
             raise Unavailable(f"{host}:{port}: {reason}") from None
+        if trio.current_time() < began + REACH_LIMIT_S / 2:
+            self._unreached.discard((host, port))
         try:
             return await self.authenticate(sock, server=False)
         except Refused as error:
@@ -558,9 +570,11 @@ async def _send_refusal(sock: ssl.SSLSocket, refusal: Refused) -> None:
                 await trio.lowlevel.wait_readable(sock)
 
 
-async def _reach(addresses: list[Address], protocol: int = 0) -> socket.socket:
+async def _reach(
+    addresses: list[Address], protocol: int = 0, limit_s: float = REACH_LIMIT_S
+) -> socket.socket:
     """Connect to the address that answers first. Raises OSError."""
-    attempts = [partial(connected, *one, protocol, limit_s=REACH_LIMIT_S) for one in addresses]
+    attempts = [partial(connected, *one, protocol, limit_s=limit_s) for one in addresses]
     return await first_connected(attempts, ATTEMPT_DELAY_S)
 
 

@@ -156,6 +156,8 @@ def is_unaffected(
             needs += _WITHDRAWN, _OWNER
     elif not stat.S_ISDIR(inode.mode):
         needs += _needs_of_file(kv, ino, inode, op, user)
+        if type(op) is Unlink and _has_xattrs(history):
+            return False  # they would be lost with the file
     elif needs:  # otherwise the directory itself is renamed or removed
         needs += _permissions(kv, inode, op, user) if op.caller is None else ()
     return not any(_hash(need) in history.changes for need in needs)
@@ -167,11 +169,18 @@ def _needs_of_file(kv: Reader, ino: int, file: Inode, op: Any, user: Caller | No
         return []
     if type(op) is Link:
         return [_LINKS]
-    if type(op) is not Rename or op.ino != ino:
-        return [_ANY_ATTRIBUTE]  # they would be lost with the file
+    if type(op) is not Unlink and (type(op) is not Rename or op.ino != ino):
+        return [_ANY_ATTRIBUTE]  # the replacement could give back a withdrawn permission
     parent = _inode(kv, op.parent)
     is_free = op.caller is not None or parent is None or _may_remove(parent, [file], user)
     return [] if is_free else [_OWNER]
+
+
+def _has_xattrs(history: History) -> bool:
+    """Return whether a file's history has an extended attribute: any change of another kind."""
+    known = set(map(_hash, (_WITHDRAWN, _OWNER, _OWNER_OR_MODE, _ANY_ATTRIBUTE, _LINKS)))
+    starts = range(0, len(history.changes), HASH_BYTES)
+    return any(history.changes[at : at + HASH_BYTES] not in known for at in starts)
 
 
 def _permissions(kv: Reader, directory: Inode, op: Any, user: Caller | None) -> list[bytes]:

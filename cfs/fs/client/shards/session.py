@@ -12,6 +12,7 @@ not cached.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import math
 from collections.abc import Callable
@@ -28,6 +29,7 @@ from cfs.core.api.methods import (
     META_MUTATE,
     META_RENEW,
     META_SESSION,
+    META_STATFS,
     Method,
     ReplyT,
     RequestT,
@@ -67,6 +69,12 @@ KERNEL_ENTRIES_S = 1.2
 
 Path walks first check their directory's attributes, so they wait while no lease is trusted.
 """
+LEASE_BYTES = 11
+"""The size of one lease in a reassertion."""
+LEASE_PROBE_BYTES = 64 << 10
+"""The padding that measures the link before a larger reassertion."""
+FAST_S = 0.25
+"""A probe within this time may have measured only the latency, or a busy process."""
 ADOPTED_S = 3.0
 """Lease duration assumed after taking over another process's session, until a shard reports it."""
 
@@ -460,6 +468,8 @@ class Session:
             if self._has_ended:  # a background request has crossed the end, and must not undo it
                 raise Unavailable(f"session {self.id} has ended")
             first = not state.term_s
+            if not (expired or first):
+                await self._shed_reads(state, deadline)
             held = () if expired or first else tuple(self._held(state))
             if not expired:
                 try:
@@ -475,6 +485,32 @@ class Session:
                 await self._assert(state, (), deadline, renewed=True)
                 assert self._nursery is not None
                 self._nursery.start_soon(self._holder.reopened, shard)
+
+    async def _shed_reads(self, state: ShardSession, deadline: float) -> None:
+        """Drop a shard's READ leases if a slow link would need longer than a term to list them.
+
+        The session is silent until that list has arrived, and could lose its locks meanwhile.
+        """
+        size = len(self._held(state)) * LEASE_BYTES * len(self._shards)
+        if size <= LEASE_PROBE_BYTES:
+            return
+        group = group_of(ShardId(state.shard))
+        await self._router.call(
+            group, META_STATFS, meta.StatFs(shard=state.shard), deadline=deadline
+        )
+        began, request = trio.current_time(), meta.Renew(session=self.id, shards=())
+        if (node := self._router.leader(group)) is not None:
+            with contextlib.suppress(CfsError):
+                await self._router.call_node(
+                    node, META_RENEW, request, bytes(LEASE_PROBE_BYTES), timeout_s=state.term_s
+                )
+        if trio.current_time() - began <= max(FAST_S, state.term_s * LEASE_PROBE_BYTES / size):
+            return
+        await trio.sleep_until(state.trust_until)  # the kernel's caches end with the trust
+        if not self.trusted(state.shard):
+            LOG.info("leases_shed", shard=state.shard)
+            self.drops.forget(state.shard, pins=False)
+            self._holder.revoked(state.shard, ())
 
     def _held(self, state: ShardSession) -> list[Held]:
         held = self.drops.held(state.shard)

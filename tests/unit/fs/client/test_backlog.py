@@ -11,9 +11,10 @@ import msgspec
 import pytest
 import trio
 
+from cfs.core.api.meta import LockKind
 from cfs.core.errors import Unavailable
 from cfs.fs.client.files import Files
-from cfs.fs.client.shards import backlog
+from cfs.fs.client.shards import backlog, session
 from tests.unit.fs.client.world import World, run
 
 MIB = 1 << 20
@@ -106,4 +107,33 @@ def test_one_late_probe_does_not_limit_a_fast_link_for_long() -> None:
             for number in range(10):
                 await a.write(fh, number * MIB, bytes(MIB))
 
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("rate", [25, 10**6])
+def test_a_slow_link_reasserts_no_large_cache(rate: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Sizes and rates are a thousandth of the real ones. The lock outlasts the reassertion."""
+
+    def delay(method: str, request: Any) -> float:
+        leases = len(request.held) * session.LEASE_BYTES if method == "meta.session" else 0
+        return (leases + session.LEASE_PROBE_BYTES * is_probe(method, request)) / rate
+
+    async def scenario(world: World) -> None:
+        a, b = await world.client("a", attempt_s=100), await world.client("b")
+        inos = [(await b.mknod(1, b"%d" % number, stat.S_IFREG)).ino for number in range(150)]
+        await b.sync()
+        await a.list_directory("/")
+        fh = await a.open(inos[0], os.O_RDWR)
+        await a.setlk(inos[0], 1, 0, 1, LockKind.WRITE, 1, wait=False, fh=fh)
+        assert all(map(a.client.cache.attr, inos[1:]))
+        world.call_delay = delay
+        world.lead(2)
+        with trio.move_on_after(100):
+            await b.setlk(inos[0], 2, 0, 1, LockKind.WRITE, 2, wait=True)
+            pytest.fail("a connected client has lost its lock")
+        assert all(map(a.client.cache.attr, inos[1:])) == (rate > 25)
+        await b.setattr(inos[1], mode=0o600)
+        assert (await a.getattr(inos[1])).mode == stat.S_IFREG | 0o600
+
+    monkeypatch.setattr(session, "LEASE_PROBE_BYTES", 64)
     run(scenario, seeds=1)

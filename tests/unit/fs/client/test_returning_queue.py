@@ -337,6 +337,7 @@ FILE_UNRELATED = [
     ("rename", "chmod"),
     ("rename", "link"),
     ("unlink", "link"),
+    ("unlink", "chmod"),
     ("chmod", "setxattr"),
     ("chmod", "chmod"),
     ("replace", "keep the mode"),
