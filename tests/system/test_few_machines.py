@@ -12,9 +12,13 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from cfs.cli.commands.up import free_port
+from cfs.core.ids import ROOT_GROUP
+from cfs.core.root import records
+from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.meta.mirror import history
 from cfs.fs.meta.mirror.copy_format import files_on
+from cfs.fs.meta.state.state import State
 from cfs.fs.node import processes
 from cfs.fs.root.storage.segments.collector import HELD
 from tests.system import redundancy
@@ -358,8 +362,12 @@ def test_a_reverted_node_stops_until_its_newer_mirror_is_discarded(tmp_path, new
         cluster.up()
         wait_for_mirror(cluster, 2)
         assert not (cluster.mount / "file").exists()
+        assert not list(disks[0].glob("metadata-mirror/*.missing"))
 
         cluster.down()
+        with contextlib.closing(LmdbStore(meta / "state")) as store:
+            counters = records.get_counters(State(store).groups[ROOT_GROUP])
+        assert counters.next_session > 1 << 18  # beyond those of the lost history
         (meta / "state/data.mdb").write_bytes(b"damaged" * 2000)
         output = cfs("serve", "meta", "--dir", meta, check=False).stderr
         assert "cfs node restore-meta" in output

@@ -27,13 +27,16 @@ def discard_mirror(
     A metadata node keeps a copy that is newer than its own metadata, or that it cannot judge. To
     get those changes back, run `cfs node restore-meta` instead. Run this on the node's machine.
     """
-    from cfs.fs.meta.mirror.copy_format import MOVED, files_on  # noqa: PLC0415 - slow import
-    from cfs.fs.meta.mirror.directory import DIRECTORY, RealMirrorDirectory  # noqa: PLC0415
+    from cfs.fs.meta.mirror.copy_format import discard  # noqa: PLC0415 - slow import
+    from cfs.fs.meta.mirror.directory import DIRECTORY, OWN_FILES, RealMirrorDirectory  # noqa: PLC0415
 
     paths = list(dict.fromkeys(path.absolute() for path in copies))
     for path in paths:
-        is_note = (path.parent.name, path.suffix) == (DIRECTORY, MOVED) and path.is_file()
-        if not is_note and path not in files_on(path.parent.parent):
+        if (
+            path.parent.name != DIRECTORY
+            or not OWN_FILES.fullmatch(path.name)
+            or not path.is_file()
+        ):
             raise NotFound(
                 f"{quoted(path)} is no copy of a mirror: name a file in DISK/metadata-mirror"
             )
@@ -43,7 +46,5 @@ def discard_mirror(
         raise Refused(f"this {effect}, and was not done: confirm it with --yes")
     for path in paths:
         with acting_as_owner(path.parent):
-            directory = RealMirrorDirectory(path.parent.parent)
-            directory.remove(path.name)
-            directory.sync()
+            discard(RealMirrorDirectory(path.parent.parent), path.name)
     report("discarded", f"deleted {names}", as_json=as_json, copies=paths)

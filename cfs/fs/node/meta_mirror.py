@@ -130,6 +130,10 @@ class MetaMirror(ports.Mirror):
         """Return whether any data disk is still to be searched for such changes."""
         return self._mirror is not None and self._mirror.has_unseen_disk
 
+    def may_have_gone_back(self) -> bool:
+        """Return whether the copies did not confirm the node's state at its start."""
+        return self._mirror is not None and self._mirror.may_have_gone_back
+
     def require_copy(self) -> None:
         """Raise Unavailable while a change of a file must not be acknowledged."""
         if self._mirror is not None and self._mirror.must_wait:

@@ -35,6 +35,7 @@ from cfs.fs.root.reports.service import Reports
 from cfs.fs.root.runtime.feature import Feature
 from cfs.fs.root.runtime.ports import Host, Mirror
 from cfs.fs.root.runtime.runtime import Runtime
+from cfs.fs.root.runtime.session_skip import SessionSkip
 from cfs.fs.root.runtime.sweep import Shards
 from cfs.fs.root.service import Number, RootService, plain_session_number
 from cfs.fs.root.sites.link import Links
@@ -200,6 +201,8 @@ class RootServer:
     def _service(
         self, runtime: Runtime, cluster: Cluster, access: Access, number: Number
     ) -> Feature:
+        is_in_doubt = runtime.mirror.may_have_gone_back()
+        skip = SessionSkip(runtime.replica, runtime.entropy, is_needed=is_in_doubt)
         service = RootService(
             replica=runtime.replica,
             view=runtime.view,
@@ -209,6 +212,7 @@ class RootServer:
             stamp=cluster.rollback.exchange,
             before_poll=access.before_poll,
             is_unreviewed=lambda: bool(runtime.jobs.active(POLICIES)),
+            before_session=skip.complete,
             status=self.status,
             clock=runtime.clock,
             repairer=self.storage.stripes.repairer,

@@ -120,6 +120,7 @@ class RootService:
         stamp: Callable[[root.Heartbeat], Stamp | None] = lambda _heartbeat: None,
         before_poll: Callable[[], Awaitable[None]] | None = None,
         is_unreviewed: Callable[[], bool] = lambda: False,
+        before_session: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """Build the dispatch table of the cluster-control RPCs.
 
@@ -127,9 +128,11 @@ class RootService:
         session numbers, and is sent to new metadata nodes. `record` writes to the audit log. `used`
         is `Quotas.used`. `problems_of` returns the problems that a volume's tenants are told.
         `stamp` is `RollbackWatch.exchange`, and `before_poll` is `S3Commands.before_poll`.
+        `before_session` is `SessionSkip.complete`.
         """
         self._session_key = session_key
         self._before_poll = before_poll
+        self._before_session = before_session
         self._is_unreviewed = is_unreviewed
         self._replica = replica
         self._repairer = repairer
@@ -191,6 +194,8 @@ class RootService:
             raise Refused(f"a client's name has at most {_CLIENT_NAME_MAX} characters")
         admission.check_tenant(self._replica.state, context.peer)
         internal = context.peer.role == Role.META
+        if self._before_session is not None:
+            await self._before_session()
         count = await self._replica.propose(commands.IssueSessions(internal=internal))
         number = self._number(count, str(context.peer.role), context.peer.name)
         return root.NewSessionReply(session=number)

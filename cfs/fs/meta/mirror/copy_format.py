@@ -26,7 +26,9 @@ frame before a valid one is damage. Records overwrite whatever they name, so the
 
 From feature level 13, the last copy that leaves a disk is replaced by a *note*: the empty file
 `NODE-NUMBER.moved`. A node that has not recorded that number (`history`) has gone back in time, and
-may not know the disks to which its mirror has moved.
+may not know the disks to which its mirror has moved. A copy that the operator discards leaves the
+number 0. One that is gone without any note gets the empty file `NODE-0.missing` in its place, which
+counts as a copy that cannot be judged.
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ _FORMAT = Format(
 )
 VERSION = _FORMAT.version
 CURRENT, OUTDATED, REJECTED = SUFFIXES = ".current", ".outdated", ".rejected"
-MOVED = ".moved"
+MOVED, MISSING = ".moved", ".missing"
 _MAGIC = b"CFSMIRR\n"
 _HEADER = struct.Struct("<8sB16sQQQ16s61s")
 HEADER_BYTES = _HEADER.size + CHECK_BYTES
@@ -303,6 +305,19 @@ def node_of(name: str) -> int | None:
 def note_name(node_id: int, number: int) -> str:
     """Return the file name of a note."""
     return f"{node_id}-{number}{MOVED}"
+
+
+def missing_name(node_id: int) -> str:
+    """Return the name of the file that stands for a copy which has vanished."""
+    return f"{node_id}-0{MISSING}"
+
+
+def discard(directory: MirrorDirectory, name: str) -> None:
+    """Durably turn a file into the note of a discarded copy. Raises OSError."""
+    with closing(directory.open(name)) as file:
+        file.truncate(0)
+    directory.rename(name, note_name(int(name.partition("-")[0]), 0))
+    directory.sync()
 
 
 def notes_among(names: Iterable[str], node_id: int) -> dict[str, int]:

@@ -22,7 +22,7 @@ from cfs.fs.store import identity
 
 DIRECTORY = "metadata-mirror"
 OWN_FILES = re.compile(
-    r"[0-9]+-([0-9a-f]{16}\.(current|outdated|rejected)|[0-9]+\.(moved|rejected))"
+    r"[0-9]+-([0-9a-f]{16}\.(current|outdated|rejected)|[0-9]+\.(moved|missing|rejected))"
 )
 """The names of the files that a node creates in it; see `copy_format`."""
 

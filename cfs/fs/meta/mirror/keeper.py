@@ -39,6 +39,7 @@ from cfs.fs.meta.mirror.copy_format import (
     Owner,
     Reader,
     mark,
+    missing_name,
     node_of,
     note_name,
     notes_among,
@@ -142,6 +143,8 @@ class Mirror:
         self._doubt = ""
         self.has_unseen_disk = False
         """Whether a listed disk has not been searched for a newer copy since the start."""
+        self.may_have_gone_back = False
+        """Whether a lone node has started with an earlier state that its disks did not confirm."""
         self._has_met_copy = False
         """Whether a disk has shown a copy of an earlier run, and so where that run has ended."""
         self._source_damage = ""
@@ -198,6 +201,8 @@ class Mirror:
             self._save_history(need)
             self._resume(groups, need)
         self._step(need, is_busy=True)
+        if self._is_needed and groups and self._history.disks:
+            self.may_have_gone_back = self.has_unseen_disk or not self._copies.current
 
     def tend(self, need: Need) -> bool:
         """Take one step, and return whether another should follow at once. Raises MustRestore."""
@@ -354,7 +359,7 @@ class Mirror:
         } | {
             path: Verdict.NEWER
             for path, (_, number) in self._survey.notes.items()
-            if need.level < levels.MIRROR_HOLDERS or is_later_move(number, runs, moves)
+            if number and (need.level < levels.MIRROR_HOLDERS or is_later_move(number, runs, moves))
         }
 
     def _applied(self) -> dict[int, int]:
@@ -412,6 +417,7 @@ class Mirror:
         self._kept = [path for path, verdict in verdicts.items() if verdict is Verdict.UNKNOWN]
         self._follow_suspects(verdicts)
         self._has_met_copy |= any(copy.last.is_complete for _, copy in self._survey.readable())
+        self._mark_emptied()
         self._doubt = self._find_doubt(need)
         self.has_unseen_disk = bool(need.wanted and self._survey.unseen())
         listed = {state.path: disk for disk, state in disks.items() if state.is_listed}
@@ -423,6 +429,14 @@ class Mirror:
         if self._continue_after([copy.ending.run for _, copy in self._survey.readable()]):
             self._history.renumber(self._copies.run)
         self._save_history(need)
+
+    def _mark_emptied(self) -> None:
+        """Leave a lasting sign where copies have vanished, unless another has shown their end."""
+        if self._has_met_copy or not self._is_needed or self._owner.parent:
+            self._survey.emptied.clear()
+        for disk in self._survey.emptied:
+            self._suspects.add(disk)
+            _change(disk, partial(_create_empty, disk, missing_name(self._owner.node_id)))
 
     def _follow_suspects(self, verdicts: Mapping[Path, Verdict]) -> None:
         self._suspects = set(filter(self._survey.is_absent, self._suspects)) | {
@@ -649,6 +663,12 @@ def _change(disk: DataDisk, call: Callable[[], None]) -> None:
 def _remove(disk: DataDisk, path: Path) -> None:
     disk.directory.remove(path.name)
     LOG.info("mirror_copy_deleted", copy=str(path))
+
+
+def _create_empty(disk: DataDisk, name: str) -> None:
+    disk.require_mounted()
+    disk.directory.open(name, create=True).close()
+    disk.directory.sync()
 
 
 def _replace_with_note(disk: DataDisk, path: Path, name: str, node_id: int) -> None:

@@ -25,10 +25,11 @@ from cfs.fs.meta.mirror.copy_format import (
     Header,
     Owner,
     Reader,
+    missing_name,
     node_of,
     notes_among,
 )
-from cfs.fs.meta.mirror.directory import DIRECTORY
+from cfs.fs.meta.mirror.directory import DIRECTORY, OWN_FILES
 from cfs.fs.meta.mirror.ending import Empty, Locked, Readable, read_ending
 from cfs.fs.meta.mirror.history import History
 
@@ -84,6 +85,8 @@ class Survey:
         self.found: dict[Path, Found] = {}
         self.notes: dict[Path, tuple[DataDisk, int]] = {}
         """The disk and the number of each note that has replaced a copy."""
+        self.emptied: set[DataDisk] = set()
+        """The disks that have lost a copy since the last run, and do not say so yet."""
         self._key = MasterKey(b"", 0)
         self._history = history
         self._owner = owner
@@ -196,11 +199,19 @@ class Survey:
             self._absent[disk] = describe(error)
             return []
         self._absent.pop(disk, None)
+        own = f"{self._owner.node_id}-"
+        is_empty = not any(name.startswith(own) and OWN_FILES.fullmatch(name) for name in names)
+        if is_empty and disk not in self._searched and disk.disk_id in self._history.holders:
+            self.emptied.add(disk)
         self._searched.add(disk)
         for name, number in notes_among(names, self._owner.node_id).items():
             self.notes[disk.path / DIRECTORY / name] = disk, number
         live = {copy.path.stem for copy in self._copies.current}
         found = []
+        if (missing := missing_name(self._owner.node_id)) in names:
+            self.emptied.discard(disk)
+            reason = "the copy in that directory has vanished, and may have had later changes"
+            found.append(Found(disk, disk.path / DIRECTORY / missing, 0, reason=reason))
         for path in (disk.path / DIRECTORY / name for name in names):
             node = node_of(path.name)
             if node == self._owner.node_id:

@@ -176,5 +176,9 @@ class Mirror:
         """Return whether any data disk is still to be searched for such changes."""
         return False
 
+    def may_have_gone_back(self) -> bool:
+        """Return whether the copies did not confirm the node's state at its start."""
+        return False
+
     async def send_files(self) -> None:
         """Make the present small files of the node durable in the copies."""

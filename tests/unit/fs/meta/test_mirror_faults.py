@@ -15,7 +15,7 @@ from cfs.core.mirror.machine import RENEW_S, RETRY_S, Device
 from cfs.fs.meta.log.wal import LogFailed, Wal
 from cfs.fs.meta.log.wal_format import Kind, Record
 from cfs.fs.meta.mirror import history, replay
-from cfs.fs.meta.mirror.copy_format import HEADER_BYTES
+from cfs.fs.meta.mirror.copy_format import HEADER_BYTES, discard
 from cfs.fs.meta.mirror.keeper import MustRestore
 from cfs.fs.meta.mirror.survey import MasterKey, Members
 from cfs.fs.meta.state.group_record import meta_key
@@ -468,7 +468,7 @@ def test_a_node_stops_if_its_mirror_has_moved_to_disks_that_it_does_not_know(lev
         assert_restores(machine)
     else:
         for name in "ab":
-            machine.disks[name].remove(*machine.disks[name].names())
+            discard(machine.disks[name], *machine.disks[name].names())
     machine.start()
     machine.tend()
 
@@ -827,14 +827,45 @@ def test_a_damaged_group_record_is_repaired_and_not_taken_for_a_reversion():
     assert_whole(machine)
 
 
+@pytest.mark.parametrize("doubt", ["", "late", "discarded"])
+def test_a_start_that_the_copies_do_not_confirm_is_in_doubt(doubt):
+    assert not Machine().mirror.may_have_gone_back
+    machine = mirrored()
+    mount(machine, "c", is_mounted=doubt != "late")
+    for disk, name in files_of(machine) if doubt == "discarded" else ():
+        machine.disks[disk].remove(name)
+        machine.disks[disk].sync()
+    machine.restart()
+    assert machine.mirror.may_have_gone_back == bool(doubt)
+
+
+@pytest.mark.parametrize("vanished", ["a", "ab"])
+def test_nothing_is_collected_if_all_copies_have_vanished_between_two_runs(vanished):
+    machine = mirrored()
+    machine.stop()
+    for name in vanished:
+        machine.disks[name].remove(*machine.disks[name].names())
+        machine.disks[name].sync()
+    for _ in range(2):
+        machine.restart()
+        assert machine.mirror.may_be_behind == (vanished == "ab")
+        machine.tend()
+    if vanished == "ab":
+        assert "has vanished" in machine.problems()[0]
+        for name in vanished:
+            discard(machine.disks[name], "1-0.missing")
+    assert_whole(machine)
+
+
 def test_the_node_starts_once_the_newer_copies_are_discarded():
     machine, files = reverted(late="")
     with pytest.raises(MustRestore):
         machine.start()
     for disk, name in files:
-        machine.disks[disk].remove(name)
+        discard(machine.disks[disk], name)
     machine.start()
     machine.tend()
+    assert machine.problems() == []
     assert machine.copies() == TWO_COPIES
 
 

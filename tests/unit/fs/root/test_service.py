@@ -20,6 +20,7 @@ from cfs.core.api.store import DiskStat, StoreStat
 from cfs.core.api.workers import WorkerStatus
 from cfs.core.errors import CfsError, Malformed, NotFound, NotLeader, Refused, Unavailable
 from cfs.core.root import commands
+from cfs.core.root.rollback import COUNTER_SKIP
 from cfs.core.root.settings import SettingsRecord
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.membership.heartbeat import HeartbeatSender, rss_anon_bytes
@@ -36,12 +37,14 @@ from cfs.fs.root.cluster.keys.rotation import RotationCommands
 from cfs.fs.root.cluster.nodes import NodeRecordCommands
 from cfs.fs.root.runtime.dispatcher import AdminCommands
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.session_skip import SessionSkip
 from cfs.fs.root.runtime.vault import Vault
 from cfs.fs.root.service import INTERIM_S, RootService
 from cfs.fs.root.storage.placement.placer import Placer
 from cfs.fs.root.storage.segments.commands import CollectionCommands
 from cfs.net.certificates import make_request, new_key, subject_of
 from cfs.net.clocks import format_time
+from cfs.net.tasks import run_all
 from cfs.net.token import decode_token
 from cfs.net.workers import Worker
 from tests.unit.fs.root.fakes import (
@@ -238,6 +241,17 @@ def test_sessions_and_keys(tmp_path: Path) -> None:
         assert after[1] == keys[1]
         assert after[2] != keys[1]
         assert c.view.map.key_version == 2
+
+    run(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("is_needed", [True, False])
+def test_a_node_that_may_have_gone_back_skips_sessions_once(tmp_path: Path, is_needed) -> None:
+    async def scenario(c: Cluster) -> None:
+        skip = SessionSkip(c.replica, SeededEntropy(), is_needed=is_needed)
+        await run_all(lambda _number: skip.complete(), range(8))
+        session = (await c.call("root.session", root.NewSession(client="c"))).session
+        assert COUNTER_SKIP // 4 < session < COUNTER_SKIP * 3 // 4 if is_needed else session == 1
 
     run(tmp_path, scenario)
 
