@@ -256,10 +256,13 @@ def lagging(name: str, heartbeat: Heartbeat, lag: Lag) -> tuple[Problem, ...]:
     return tuple(result)
 
 
-def open_findings(kv: Reader, known: Shortfalls, absent: Container[int]) -> tuple[Problem, ...]:
+def open_findings(
+    kv: Reader, known: Shortfalls, absent: Container[int], *, may_return: bool
+) -> tuple[Problem, ...]:
     """Report the open findings, and what they mean if data is lost.
 
-    `absent` are the storage nodes that lack fragments anyway.
+    `absent` are the storage nodes that lack fragments anyway. `may_return` says that a missing node
+    or disk may still have what is lost.
     """
     unresolved = [f for f in findings.read_findings(kv) if f.state == FindingState.OPEN]
     if not unresolved:
@@ -269,7 +272,13 @@ def open_findings(kv: Reader, known: Shortfalls, absent: Container[int]) -> tupl
     if more := findings.overflow(kv):
         counts += f"; {more} more were not recorded"
     message = f"{len(open_kinds)} faults are open ({counts}): see cfs admin findings --files"
-    if findings.LOSS in open_kinds:
+    if findings.LOSS in open_kinds and may_return:
+        message = (
+            f"{len(open_kinds)} faults are open ({counts}), and data is lost unless the missing "
+            "disks or nodes return: bring them back before you delete any file or accept the loss; "
+            "cfs admin findings --files lists the unreadable files"
+        )
+    elif findings.LOSS in open_kinds:
         message = (
             f"{len(open_kinds)} faults are open ({counts}), and data is lost: list the unreadable "
             "files with cfs admin findings --files, then run cfs admin repair, delete them, or "
@@ -678,7 +687,7 @@ def losses(records: Iterable[NodeRecord], nodes: Iterable[NodeStatus]) -> tuple[
             kinds.FRAGMENTS_LOST,
             (
                 f"storage node {r.node.name} may have lost fragments, and does not count as "
-                "redundancy: wait until the repair has compared it with the other nodes (cfs "
+                "redundancy: wait until the repair has checked it (cfs "
                 "admin jobs)"
             ),
             Cause(Role.STORAGE, 0 if r.is_suspected else r.node.node_id),

@@ -48,6 +48,8 @@ class Absence(msgspec.Struct, frozen=True, kw_only=True):
     """True if all of a storage node's data is unavailable; False if only some may be missing."""
     fragments: int = WHOLE_NODE
     """The most fragments of one segment that the node may lack: one for each affected disk."""
+    may_return: bool = False
+    """Whether the node or one of its disks is missing, and has not been given up or replaced."""
 
 
 def stores_of(nodes: Iterable[NodeStatus]) -> Stores:
@@ -102,7 +104,14 @@ def absences(
         count = WHOLE_NODE
         if stats is not None and not gone and node.node_id not in unreachable:
             count = max(_affected_disks(record, stats), missing_devices.get(node.node_id, 0))
-        absent[node.node_id] = Absence(name=node.name, advice=advice, gone=gone, fragments=count)
+        lacks_disks = stats is not None and len(stats.usable_disks) < record.disk_count
+        absent[node.node_id] = Absence(
+            name=node.name,
+            advice=advice,
+            gone=gone,
+            fragments=count,
+            may_return=node.state == NodeState.DOWN or lacks_disks,
+        )
     return absent
 
 

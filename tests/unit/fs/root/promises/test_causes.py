@@ -154,6 +154,19 @@ async def test_a_rebuild_that_fits_is_not_called_blocked(stage):
     assert "follow the rebuild" in str(status.causes)
 
 
+@pytest.mark.parametrize("is_missing", [True, False])
+def test_no_deletion_is_advised_while_a_missing_disk_may_have_the_data(tmp_path, is_missing):
+    async def scenario(stage):
+        if is_missing:
+            stage.nodes["s1"].disks.pop()
+        loss = Finding(kind=findings.LOSS, key="segment 00", where="", detail="", segment=bytes(16))
+        await stage.replica.propose(commands.NoteFindings(findings=(loss,), now_ms=stage.now_ms))
+        (line,) = (line for line in (await status_of(stage)).causes if "data is lost" in line)
+        assert ("bring them back" in line, "delete them" in line) == (is_missing, not is_missing)
+
+    staged(machines=ONE_MACHINE)(scenario)(tmp_path)
+
+
 @staged(machines=ONE_MACHINE)
 async def test_a_full_machine_has_one_line(stage):
     stage.nodes["s1"].disks = [
