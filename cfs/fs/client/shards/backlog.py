@@ -31,7 +31,12 @@ UNMEASURED_BYTES = 256 << 10
 OVERSHOOT_BYTES = 1 << 20
 """How far one write may exceed the limit; the size of a gateway's largest one."""
 PROBE_BYTES = 128 << 10
-"""The padding of a probe; several times the burst that a traffic shaper lets pass."""
+"""The padding of a probe; several times the burst that most traffic shapers let pass."""
+REPEATS, REPEAT_S = 4, 0.25
+"""A fast probe is repeated this often, for at most this time, to use up a larger burst.
+
+A link that has stayed fast is not tested like that again for `VALID_S_MAX`.
+"""
 VALID_S_MIN, VALID_S_MAX = 2.0, 60.0
 VALID_PROBES = 30
 """A measurement is valid for this many times its duration, so probes take little of a slow link."""
@@ -56,6 +61,7 @@ class Backlog:
         self._probing_from: int | None = None
         """The pending bytes when the running probe began."""
         self._probing_since = 0.0
+        self._confirmed_until = -math.inf
         self._stored: deque[tuple[float, int]] = deque()
         self._stored_bytes = 0
         self.changed = trio.Event()
@@ -118,17 +124,30 @@ class Backlog:
 
     async def _measure(self) -> None:
         """Probe the link. A failure says nothing about its speed, so the last result stays."""
-        assert self._probe is not None
-        began, valid_s = trio.current_time(), VALID_S_MIN
+        valid_s = VALID_S_MIN
         try:
-            await self._probe(bytes(PROBE_BYTES))
+            took_s = await self._time_probes()
         except CfsError as error:
             LOG.debug("probe_failed", error=str(error))
         else:
-            took_s = trio.current_time() - began
             self._probed_bytes = PROBE_BYTES * BACKLOG_S / took_s if took_s > 0 else math.inf
             valid_s = min(VALID_S_MAX, max(VALID_S_MIN, VALID_PROBES * took_s))
         self._valid_until, self._probing_from = trio.current_time() + valid_s, None
         self.wake()
         await trio.sleep(valid_s)
         self.wake()  # a writer that still waits asks for the next probe
+
+    async def _time_probes(self) -> float:
+        """Send a probe and any `REPEATS`, and return the duration of the last. Raises CfsError."""
+        assert self._probe is not None
+        began = trio.current_time()
+        repeats = REPEATS if began >= self._confirmed_until else 0
+        for _ in range(1 + repeats):
+            self._probing_since = trio.current_time()
+            await self._probe(bytes(PROBE_BYTES))
+            if trio.current_time() >= began + REPEAT_S:
+                break
+        took_s = trio.current_time() - self._probing_since
+        if repeats and took_s < REPEAT_S:
+            self._confirmed_until = began + VALID_S_MAX
+        return took_s

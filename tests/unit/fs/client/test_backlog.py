@@ -69,7 +69,23 @@ def test_a_fast_link_buffers_as_much_as_its_memory_holds() -> None:
                 await a.write(fh, number * MIB, bytes(MIB))
             await trio.sleep(0.5)
         probes = sum(is_probe(method, request) for method, _, request in world.log)
-        assert 0 < probes <= 10 / backlog.VALID_S_MIN
+        assert 0 < probes - backlog.REPEATS <= 10 / backlog.VALID_S_MIN
+
+    run(scenario, seeds=1)
+
+
+def test_the_burst_of_a_traffic_shaper_does_not_lift_the_limit() -> None:
+    async def scenario(world: World) -> None:
+        a, work = await client_on(world, MBIT)
+        shaped, burst = world.call_delay, [0.0] * 2
+        world.call_delay = lambda *call: burst.pop() if burst and is_probe(*call) else shaped(*call)
+        world.data.fail = [Unavailable("the link is slow")] * 100_000
+        fh, _ = await a.create_file(work, b"large", 0o644, os.O_WRONLY)
+        with trio.move_on_after(10):
+            for number in range(20):
+                await a.write(fh, number * MIB, bytes(MIB))
+        assert not burst
+        assert a.client.buffer.used < 2 * MIB
 
     run(scenario, seeds=1)
 
