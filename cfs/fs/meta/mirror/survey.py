@@ -198,7 +198,8 @@ class Survey:
         except (CfsError, OSError) as error:
             self._absent[disk] = describe(error)
             return []
-        self._absent.pop(disk, None)
+        if self._absent.pop(disk, None) is not None:
+            disk.error = ""  # its absence explains the failure, so it needs no pause
         own = f"{self._owner.node_id}-"
         is_empty = not any(name.startswith(own) and OWN_FILES.fullmatch(name) for name in names)
         if is_empty and disk not in self._searched and disk.disk_id in self._history.holders:

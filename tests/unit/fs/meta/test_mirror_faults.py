@@ -174,6 +174,16 @@ def test_a_failed_disk_is_tried_again_after_a_pause():
     assert_whole(machine)
 
 
+def test_disks_that_are_away_in_turn_each_get_a_copy_as_soon_as_they_are_back():
+    machine = mirrored("ab")
+    for name in "ab":
+        mount(machine, name, is_mounted=False)
+        machine.work()
+        machine.tend()
+        mount(machine, name)
+        assert_whole(machine)
+
+
 @BOTH_LEVELS
 def test_a_restart_continues_the_copies(level):
     machine = mirrored(level=level)
