@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection
-from contextlib import closing
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -32,7 +32,9 @@ from cfs.fs.node.s3_identity import Identity, identity_of
 from cfs.fs.root.runtime.jobs.progress import amount
 
 if TYPE_CHECKING:
+    from cfs.fs.gateway.s3.minio.buckets import BucketImport
     from cfs.fs.gateway.s3.minio.identities import Deployment
+    from cfs.fs.gateway.s3.minio.removed import RemovedBuckets
     from cfs.fs.gateway.s3.minio.source import Source
     from cfs.fs.gateway.s3.minio.tally import Counts, Tally
 
@@ -65,7 +67,7 @@ def import_minio(
     metadata, tags and locks. MinIO's root user acts as --user. MinIO is only read. Repeat the
     command to copy what has changed since; each pass also replaces the imported users and the
     settings and policies of its buckets, and removes the users that MinIO has removed. The copy of
-    a removed bucket loses its policy, and is deleted only with --delete and --bucket. The command
+    a removed bucket is closed to users, and is deleted only with --delete and --bucket. The command
     lists what CFS cannot take over, and fails if it could not copy a user, a key, a bucket or an
     object, or if MinIO has counted more objects than it lists.
     """
@@ -93,10 +95,11 @@ def import_minio(
         names = _unmapped(directory, wanted or present, volume, tally)
         if rights_only:
             deployment = _without_revivals(directory, deployment, volume, tally)
+        job = _Pass(directory, source, deployment, owner, volume, tally, delete, rights_only)
+        run_once(job.close_ended, present)  # before a user gets the rights to a new namesake
         imported = _import_users(directory, deployment, owner, volume, tally)
         with Meter("import", unit="bytes", as_json=as_json) as meter:
             tally.advance = meter.advance
-            job = _Pass(directory, source, deployment, owner, volume, tally, delete, rights_only)
             is_alone = run_once(job.copy, names, present, not wanted)
     _end_leftovers(directory, imported.leftovers, tally, is_alone=is_alone)
     if imported.leftovers or imported.affected:
@@ -210,8 +213,24 @@ class _Pass:
     delete: bool
     rights_only: bool
 
+    async def close_ended(self, present: list[str]) -> None:
+        """Close the copies of the buckets that MinIO has removed, or has made again."""
+        async with self._open() as (buckets, removed):
+            await removed.close_all(present)
+            await buckets.close_predecessors(present)
+
     async def copy(self, names: list[str], present: list[str], is_whole: bool) -> bool:  # noqa: FBT001
         """Copy buckets, and return whether the volume has those of no other MinIO."""
+        async with self._open() as (buckets, removed):
+            if is_whole:
+                await buckets.report_strangers()
+            run = buckets.run_policy if self.rights_only else buckets.run
+            for name in names:
+                await (run if name in present else removed.delete)(name)
+            return not await buckets.has_other_deployments()
+
+    @asynccontextmanager
+    async def _open(self) -> AsyncIterator[tuple[BucketImport, RemovedBuckets]]:
         from cfs.fs.gateway.s3.minio.buckets import BucketImport  # noqa: PLC0415 - slow import
         from cfs.fs.gateway.s3.minio.objects import Copier  # noqa: PLC0415 - slow import
         from cfs.fs.gateway.s3.minio.removed import RemovedBuckets  # noqa: PLC0415 - slow import
@@ -231,15 +250,10 @@ class _Pass:
             )
             root = (await files.walk(path_of(self.volume))).ino
             owner = Principal(self.owner["uid"], self.owner["gid"], None)
-            buckets = BucketImport(copier, self.deployment, root, owner)
-            removed = RemovedBuckets(copier, self.deployment.id, root)
-            if is_whole:
-                await removed.close_all(present)
-                await buckets.report_strangers()
-            run = buckets.run_policy if self.rights_only else buckets.run
-            for name in names:
-                await (run if name in present else removed.delete)(name)
-            return not await buckets.has_other_deployments()
+            yield (
+                BucketImport(copier, self.deployment, root, owner),
+                RemovedBuckets(copier, self.deployment, root),
+            )
 
 
 def _summary(counts: Counts) -> str:

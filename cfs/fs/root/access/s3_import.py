@@ -38,6 +38,10 @@ class Import:
         self._entropy = entropy
         self._before = self._after = Access()
         self._volume = 0
+        self._renewed: set[str] = set()
+        """The users with a new password, who may be other people: MinIO's export has no ids."""
+        self._doubted: set[str] = set()
+        """Those of them that have groups or policies from CFS."""
         self._renamed: list[str] = []
         self._failures: list[str] = []
         self._notes: list[str] = []
@@ -46,6 +50,9 @@ class Import:
         """Return the table after the import. Raises Malformed, Refused for the root user's key."""
         self._before, self._volume = access, volume
         request, wanted = self._request, {key.access for key in self._request.keys}
+        secrets = {key.access: key.secret for key in access.keys if self._is_ours(key)}
+        passwords = (key for key in request.keys if key.s3_user and key.access == key.user)
+        self._renewed = {k.user for k in passwords if secrets.get(k.access, k.secret) != k.secret}
         policy_names = self._names("policy", request.policies, access.policies, BUILT_IN)
         group_names = self._names("group", request.groups, access.groups)
         others = [key for key in access.keys if not self._is_replaced(key, wanted)]
@@ -121,6 +128,17 @@ class Import:
                 ),
                 enabled=new.enabled,
             )
+            is_linked = own_groups.intersection(old.groups) or own_policies.intersection(
+                old.policies
+            )
+            if is_linked and new.name in self._renewed:
+                user = replace(user, enabled=False)
+                self._doubted.add(new.name)
+                self._failures.append(
+                    f"user {new.name} is disabled: it has rights from CFS, and a new password in "
+                    f"MinIO. If that is the same person, run cfs s3 key remove {new.name}, and "
+                    f"otherwise cfs s3 user remove {new.name}"
+                )
             with self._reporting(f"user {new.name}"):
                 claims.add(user)
                 users.append(user)
@@ -164,10 +182,7 @@ class Import:
             if not (key.s3_user and key.volume == self._volume and key.user in ended)
         ]
         had = {key.access: key for key in self._before.keys}
-        passwords = (new for new in self._request.keys if new.s3_user and new.access == new.user)
-        renewed = {new.user for new in passwords if had.get(new.access, new).secret != new.secret}
-        renewed.intersection_update(holders)
-        keys = [self._suspended(key, renewed) for key in keys]
+        keys = [self._suspended(key) for key in keys]
         if (root := had.get(self._root.access)) and root.uid != self._root.uid:
             raise Refused(
                 f"the access key {root.access} acts as user {root.uid}; repeat the first pass's "
@@ -185,9 +200,11 @@ class Import:
                 keys.append(key)
         return tuple(keys)
 
-    def _suspended(self, key: Key, renewed: set[str]) -> Key:
-        """Disable a key from CFS if its user may have been replaced: MinIO's export has no ids."""
-        if not (key.enabled and key.s3_user and key.volume == self._volume and key.user in renewed):
+    def _suspended(self, key: Key) -> Key:
+        """Disable a key from CFS if its user may have been replaced."""
+        if not (
+            key.enabled and key.s3_user and key.volume == self._volume and key.user in self._renewed
+        ):
             return key
         self._notes.append(
             f"access key {key.access} is disabled, because its user {key.user} has a new password "
@@ -201,6 +218,8 @@ class Import:
         key = replace(new, volume=self._volume, origin=self._request.origin, policy=policy)
         if new.s3_user and user:
             key = replace(key, uid=user.uid, gid=user.gid, groups=user.gids)
+        if old and new.access in self._doubted:
+            return old  # every pass notices the new password, until an administrator decides
         if old and (old.secret, old.uid) == (key.secret, key.uid):
             return replace(key, created_ms=old.created_ms)  # its sessions and links depend on it
         return replace(key, created_ms=self._now_ms)

@@ -69,6 +69,22 @@ def test_a_key_from_cfs_is_disabled_when_its_user_may_be_another_person():
     assert ["of-bob --enable" in note for note in outcome.notes] == [True]
 
 
+def test_rights_from_cfs_do_not_pass_to_a_user_who_may_be_another_person():
+    first, _ = run(Access())
+    ann, bob = first.users
+    table = replace(
+        first,
+        users=(ann, replace(bob, policies=("hr",))),
+        policies=(*first.policies, Policy(name="hr", document='"hr"')),
+    )
+    changed = replace(MINIO, keys=(*MINIO.keys[:3], key("bob", secret="another secret")))
+    for _ in range(2):
+        table, outcome = run(table, changed)
+        assert (list(active_users(table)), len(outcome.failures)) == ([(0, "ann")], 1)
+    confirmed, outcome = run(replace(table, keys=table.keys[:3]), changed)
+    assert ('"hr"' in documents(confirmed, "bob"), outcome.failures) == (True, ())
+
+
 def test_a_user_whose_name_is_a_number_is_not_taken_for_that_uid():
     numeric = replace(WITHOUT_ANN, keys=(ROOT, key("12345")), users=(User(name="12345"),))
     after, outcome = run(Access(), numeric)

@@ -28,7 +28,12 @@ from cfs.fs.gateway.s3.auth.admitted import ENFORCED, Admitted
 from cfs.fs.gateway.s3.auth.namespace import Namespace
 from cfs.fs.gateway.s3.minio.identities import Deployment
 from cfs.fs.gateway.s3.minio.objects import Copier, KeyCounts
-from cfs.fs.gateway.s3.minio.policies import bucket_policy, is_generated, names_imported_keys
+from cfs.fs.gateway.s3.minio.policies import (
+    bucket_policy,
+    is_generated,
+    is_same,
+    names_imported_keys,
+)
 from cfs.fs.gateway.s3.minio.source import Rejected, time_ms
 from cfs.fs.gateway.s3.objects.buckets import Buckets, Listed, is_bucket_name
 from cfs.fs.gateway.s3.objects.settings import (
@@ -38,7 +43,7 @@ from cfs.fs.gateway.s3.objects.settings import (
     read_settings,
     write_setting,
 )
-from cfs.fs.gateway.s3.objects.tree import Principal, busy
+from cfs.fs.gateway.s3.objects.tree import GATEWAY, Principal, busy
 from cfs.fs.gateway.s3.protocol.documents import Tree, parse
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.shapes import SHAPES, Shape
@@ -48,8 +53,6 @@ MARK = b"user.s3.imported"
 CREATED = b"user.s3.created"
 SKEW_MS = 15 * 60_000
 """The most by which MinIO's clock can differ from ours while it accepts our signatures."""
-CLOSED: dict[str, Any] = {"author": None, "policy": "", "expiry": []}
-"""The settings of a copy that is not public and that no rule empties."""
 _PRIVATE = {grants.XATTR, PREFIX + b"ownership"}
 """The attributes with which a directory is open to the policies of users."""
 _NARROWING = {"Filter", "Prefix"}
@@ -92,6 +95,12 @@ class BucketImport:
         else:
             self._tally.counts.buckets += 1
 
+    async def close_predecessors(self, names: Collection[str]) -> None:
+        """Close the copies of those buckets that MinIO has made again. Raises CfsError."""
+        for listed in await self._present():
+            if listed.name in names and await self._mark_of(listed) == self._deployment.id.encode():
+                await self._successor(opened(listed.name, listed.attr, GATEWAY))
+
     async def run_policy(self, name: str) -> None:
         """Convert only the policy of an imported bucket, which may be in use by now."""
         try:
@@ -108,7 +117,7 @@ class BucketImport:
     async def _convert(self, bucket: Admitted, rights: Mapping[str, Any]) -> None:
         """Replace a policy that an import below level 13 has written, and open nothing."""
         present, name = (await read_settings(self._files, bucket.ino)).policy, bucket.name
-        if present == rights["policy"]:
+        if is_same(present, rights["policy"]) and not is_generated(present):
             return
         if is_generated(present):
             await self._write(bucket, rights)
@@ -179,7 +188,7 @@ class BucketImport:
         if recorded is None and created_ms < bucket.attr.btime_ns // 1_000_000 + SKEW_MS:
             await self._files.setxattr(bucket.ino, CREATED, b"%d" % created_ms)
         elif recorded != b"%d" % created_ms:
-            await self._write(bucket, CLOSED)
+            await self._write(bucket, closed(bucket.name, self._deployment))
             return created_ms
         return None
 
@@ -194,7 +203,7 @@ class BucketImport:
         await self._copier.copy_bucket(bucket, 0)
         if self._tally.counts.failures > failures:
             raise Refused(
-                "MinIO has made it again; its copy has no policy until those keys are gone"
+                "MinIO has made it again; its copy is closed to users until those keys are gone"
             )
         await self._files.setxattr(bucket.ino, CREATED, b"%d" % created_ms)
 
@@ -295,6 +304,22 @@ class BucketImport:
                 omit(f"bucket {name}: its quota of {size} bytes; see cfs quota set")
 
 
+def closed(name: str, deployment: Deployment) -> dict[str, Any]:
+    """Return the settings of a copy that only root can use, and that no rule empties.
+
+    The policies of users name buckets, and so would open the copy to those of a later namesake.
+    """
+    roots = {deployment.keys[0].user, "root"} - {user.name for user in deployment.users}
+    denial = {
+        "Effect": "Deny",
+        "Principal": "*",
+        "Action": "s3:*",
+        "Resource": [policy.resource_of(name), policy.resource_of(name, b"*")],
+        "Condition": {"StringNotEquals": {"aws:username": sorted(roots)}},
+    }
+    return {"author": None, "policy": json.dumps({"Statement": [denial]}), "expiry": []}
+
+
 def opened(name: str, directory: Attr, principal: Principal) -> Admitted:
     """Return an imported bucket as the import works in it, without a default retention."""
     settings = BucketConfiguration(ownership=ENFORCED)
@@ -311,7 +336,7 @@ def opened(name: str, directory: Attr, principal: Principal) -> Admitted:
 
 def _made_again() -> Refused:
     return Refused(
-        "MinIO has removed it and made it again; its copy has no policy now, and a pass with "
+        "MinIO has removed it and made it again; its copy is closed to users, and a pass with "
         "--delete replaces the earlier objects"
     )
 

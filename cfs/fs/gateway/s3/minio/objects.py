@@ -129,7 +129,7 @@ class Copier:
         async def remove(key: bytes) -> None:
             try:
                 versions = await self._held(bucket, key)
-                if all(one.metadata.imported for one in versions):
+                if all(_is_copy(bucket, one) for one in versions):
                     for held in reversed(versions):
                         await self._remove(bucket, held)
                         self.tally.counts.deleted += 1
@@ -217,7 +217,7 @@ class Copier:
     async def _try_key(self, bucket: Admitted, key: bytes, history: list[Version] | None) -> None:
         try:
             if history is None:
-                if not any(one.metadata.imported for one in await self._held(bucket, key)):
+                if not any(_is_copy(bucket, one) for one in await self._held(bucket, key)):
                     return
                 history = []
             attempt = partial(self._copy_key, bucket, key, history)
@@ -230,7 +230,7 @@ class Copier:
 
     async def _copy_key(self, bucket: Admitted, key: bytes, history: list[Version]) -> None:
         counts, held = self.tally.counts, await self._held(bucket, key)
-        if not all(one.metadata.imported for one in held):
+        if not all(_is_copy(bucket, one) for one in held):
             raise Refused("it was written in CFS, and is left as it is; delete it to copy it again")
         by_origin = {origin_of(one.id): one for one in held}
         for version, version_id in zip(history, self._ids(history), strict=True):
@@ -391,6 +391,11 @@ def _verified(body: _Body, metadata: ObjectMetadata, version: Version) -> Payloa
         id="", method="PUT", path="", query="", headers=expected, body=body, peer="", secure=False
     )
     return Payload(request, None, md5=True)
+
+
+def _is_copy(bucket: Admitted, held: Held) -> bool:
+    """Return whether a version was imported under its key, and not moved or cloned there."""
+    return held.metadata.imported and held.metadata.key == key_digest(bucket.name, held.key)
 
 
 def _is_same(held: Held, version: Version) -> bool:

@@ -2,7 +2,8 @@
 
 MinIO takes some actions to include others, and a pattern such as `BUCKET/*` to include the bucket
 itself. The policy of a user or a key gets those actions and buckets added. A bucket's policy keeps
-its text, unless that would allow more than MinIO did.
+its text, unless CFS would read that differently. Conditions on a value that a request lacks are
+restated in both.
 
 An Allow that CFS cannot evaluate is left out, and such a Deny is applied without the part in
 question. Both are reported.
@@ -12,7 +13,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -20,6 +21,7 @@ from cfs.core.api.s3_users import BUILT_IN, UIDS
 from cfs.fs.gateway.s3.auth import actions, identity_policy, policy
 from cfs.fs.gateway.s3.auth.policy import ARN
 from cfs.fs.gateway.s3.auth.policy_checks import check_operands
+from cfs.fs.gateway.s3.auth.policy_conditions import read_conditions
 from cfs.fs.gateway.s3.auth.policy_variables import LANGUAGE, USER, fill
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.wildcards import matches
@@ -27,6 +29,12 @@ from cfs.fs.gateway.s3.protocol.wildcards import matches
 _ALL = sorted({*actions.ON_OBJECTS, *actions.ON_BUCKETS, actions.LIST_BUCKETS})
 _INCLUDED = (("GetObjectVersion", "GetObject"), ("ListBucket", "ListBucketVersions"))
 """Pairs of actions, of which MinIO takes the first to include the second. `OF_VERSION` has more."""
+_NEVER_ABSENT = {"aws:referer", "aws:useragent", "s3:versionid", USER}
+"""The condition keys to which MinIO gives the value "" if a request has none."""
+_WITHOUT_EFFECT = {
+    v: p for p, v in actions.OF_VERSION.items() if p not in {"GetObject", "GetObjectAttributes"}
+}
+"""The actions on versions that MinIO allows only together with the plain action."""
 _USER_ID = re.compile(r'(?<=\$\{)aws:userid(?=\})|(?<=")aws:userid(?=":)')
 """In MinIO, a user's id is its name."""
 _WHOLE_BUCKET = re.compile(rf"({ARN}[^/]+)/\**")
@@ -50,9 +58,10 @@ def identity_document(document: Document, where: str, omit: Omit) -> str:
     statements = []
     for written in _statements(json.loads(_USER_ID.sub(USER, json.dumps(document)))):
         known = _with_known_actions(written)
-        if known and (kept := _evaluable(known, _identity_fault, where, omit)):
-            statements += _with_buckets(_with_actions(kept))
-    return _text({"Statement": statements})
+        kept = known and _evaluable(known, _identity_fault, where, omit)
+        if kept and (kept := _as_evaluated(kept, _NEVER_ABSENT - {USER})):
+            statements += _with_buckets(_with_folders(_with_actions(kept)))
+    return _text({"Statement": list(map(_sorted, statements))})
 
 
 def is_built_in(name: str, text: str) -> bool:
@@ -87,8 +96,11 @@ def bucket_policy(bucket: str, text: str, omit: Omit) -> BucketPolicy:
 
     original, statements = list(_statements(document)), []
     for written in original:
-        if (kept := _evaluable(written, fault, where, omit)) is None:
+        kept = _evaluable(written, fault, where, omit)
+        if not (kept := kept and _as_evaluated(kept, _NEVER_ABSENT)):
             continue
+        if "Action" in kept:
+            kept = _including(kept, "Action", _INCLUDED[:1])
         restated = _with_buckets(kept)
         if _restricts(kept, "Resource"):
             statements += restated
@@ -101,8 +113,21 @@ def bucket_policy(bucket: str, text: str, omit: Omit) -> BucketPolicy:
     if not statements:
         return BucketPolicy("", anonymous_only=False)
     parsed = policy.parse_policy(text, bucket)
-    names_users = USER in text.lower() or any(one.principals != ("*",) for one in parsed)
+    names_users = USER in json.dumps(original).lower() or any(
+        one.principals != ("*",) for one in parsed
+    )
     return BucketPolicy(text, names_users or not all(one.allows for one in parsed))
+
+
+def is_same(one: str, other: str) -> bool:
+    """Return whether two bucket policies differ at most in layout and in the order of lists."""
+    with suppress(ValueError):
+        return one == other or _sorted_statements(one) == _sorted_statements(other)
+    return False
+
+
+def _sorted_statements(text: str) -> list[Written]:
+    return list(map(_sorted, _statements(json.loads(text))))
 
 
 def is_generated(text: str) -> bool:
@@ -148,6 +173,61 @@ def _evaluable(
     return kept | {"Resource": wider or [f"{ARN}*"]}
 
 
+def _as_evaluated(written: Written, never_absent: set[str]) -> Written | None:
+    """Restate the conditions, and drop the rights that MinIO does not give; None if all go."""
+    conditions: dict[str, dict[str, Any]] = {}
+    for operator, keys in written.get("Condition", {}).items():
+        for key, value in keys.items():
+            restated = _condition(operator, key, value, never_absent)
+            if restated is None:
+                return None
+            for name, operands in restated:
+                conditions.setdefault(name, {})[key] = operands
+    kept = {name: value for name, value in written.items() if name != "Condition"}
+    kept |= {"Condition": conditions} if conditions else {}
+    names = _listed(written.get("Action")) if written["Effect"] == "Allow" else []
+    idle = {
+        v for v, plain in _WITHOUT_EFFECT.items() if _names(names, v) and not _names(names, plain)
+    }
+    if not idle:
+        return kept
+    names = [f"s3:{one}" for one in _ALL if _names(names, one) and one not in idle]
+    return kept | {"Action": names} if names else None
+
+
+def _condition(
+    operator: str, key: str, value: Any, never_absent: set[str]
+) -> list[tuple[str, Any]] | None:
+    """Return the conditions on a key that hold when MinIO's did; None if that one never held."""
+    name = key.lower()
+    if name == "s3:x-amz-copy-source":  # the gateway compares it without its first slash
+        return [(operator, [str(one).removeprefix("/") for one in _listed(value)])]
+    (condition,) = read_conditions({operator: {key: value}})
+    in_minio = condition.holds({name: ""}.get, if_deferred=False)
+    if name in never_absent and condition.compare is None:
+        return [] if in_minio else None
+    if name not in never_absent or in_minio == condition.holds(lambda _: None, if_deferred=False):
+        return [(operator, value)]
+    return [(f"{operator}IfExists", value)] if in_minio else [(operator, value), ("Null", "false")]
+
+
+def _with_folders(written: Written) -> Written:
+    """Add `KEY/` to a restriction for exactly `KEY`, since MinIO ignores the slash."""
+    field = "Resource" if "Resource" in written else "NotResource"
+    patterns = _listed(written.get(field))
+    folders = [f"{one}/" for one in patterns if re.fullmatch(r"[^*?/]+/[^*?]*[^*?/]", one)]
+    if not (folders and _restricts(written, "Resource")):
+        return written
+    return written | {field: list(dict.fromkeys((*patterns, *folders)))}
+
+
+def _sorted(value: Any) -> Any:
+    """Sort the lists in a statement, which MinIO exports in another order each time."""
+    if isinstance(value, dict):
+        return {name: _sorted(inner) for name, inner in value.items()}
+    return sorted(value, key=str) if isinstance(value, list) else value
+
+
 def _identity_fault(written: Written) -> None:
     identity_policy.check(_text({"Statement": [written]}), knows_all_actions=False)
 
@@ -170,13 +250,18 @@ def _with_known_actions(written: Written) -> Written | None:
 def _with_actions(written: Written) -> Written:
     """Add the actions that MinIO takes those of a statement to include."""
     field = "Action" if "Action" in written else "NotAction"
-    names = list(_listed(written[field]))
     # The gateway itself applies a Deny of an action to all versions.
     is_denial = written["Effect"] == "Deny" and field == "Action"
-    for named, included in (*_INCLUDED, *(() if is_denial else actions.OF_VERSION.items())):
+    pairs = (*_INCLUDED, *(() if is_denial else actions.OF_VERSION.items()))
+    return _including(written | {field: _listed(written[field])}, field, pairs)
+
+
+def _including(written: Written, field: str, pairs: Iterable[tuple[str, str]]) -> Written:
+    names = list(_listed(written[field]))
+    for named, included in pairs:
         if _names(names, named) and not _names(names, included):
             names.append(f"s3:{included}")
-    return written | {field: names}
+    return written if names == _listed(written[field]) else written | {field: names}
 
 
 def _with_buckets(written: Written) -> list[Written]:

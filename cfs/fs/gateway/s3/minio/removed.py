@@ -12,7 +12,8 @@ from collections.abc import Collection
 from cfs.core.errors import CfsError, FsError, Refused
 from cfs.fs.gateway.s3.auth.admitted import Admitted
 from cfs.fs.gateway.s3.auth.namespace import Namespace
-from cfs.fs.gateway.s3.minio.buckets import CLOSED, MARK, opened
+from cfs.fs.gateway.s3.minio.buckets import MARK, closed, opened
+from cfs.fs.gateway.s3.minio.identities import Deployment
 from cfs.fs.gateway.s3.minio.objects import Copier
 from cfs.fs.gateway.s3.objects.buckets import Buckets, Listed
 from cfs.fs.gateway.s3.objects.settings import write_setting
@@ -22,10 +23,11 @@ from cfs.fs.gateway.s3.objects.tree import GATEWAY
 class RemovedBuckets:
     """The copies in the directory `root` of the buckets of one MinIO deployment."""
 
-    def __init__(self, copier: Copier, deployment_id: str, root: int) -> None:
+    def __init__(self, copier: Copier, deployment: Deployment, root: int) -> None:
         self._copier = copier
         self._files, self._source, self._tally = copier.files, copier.source, copier.tally
-        self._mark = deployment_id.encode()
+        self._deployment = deployment
+        self._mark = deployment.id.encode()
         self._root = root
 
     async def close_all(self, present: Collection[str]) -> None:
@@ -34,7 +36,7 @@ class RemovedBuckets:
             try:
                 if listed.name not in present and await self._close(listed):
                     self._tally.omit(
-                        f"the removal of bucket {listed.name}; its copy has no policy now, and "
+                        f"the removal of bucket {listed.name}; its copy is closed to users, and "
                         f"--delete --bucket {listed.name} deletes it"
                     )
             except CfsError as error:
@@ -61,7 +63,7 @@ class RemovedBuckets:
             or not await self._copier.ask(self._source.is_removed, listed.name)
         ):
             return None
-        for name, value in CLOSED.items():
+        for name, value in closed(listed.name, self._deployment).items():
             await write_setting(self._files, bucket, name, value)
         return bucket
 
@@ -72,7 +74,7 @@ class RemovedBuckets:
             if error.errno != errno.ENOTEMPTY:
                 raise
             raise Refused(
-                "its copy stays, without a policy, because it has objects that are locked or were "
+                "its copy stays closed, because it has objects that are locked or were "
                 "written in CFS; move or delete them"
             ) from None
         finally:

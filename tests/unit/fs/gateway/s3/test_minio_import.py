@@ -95,7 +95,7 @@ class FakeSource:
 def moved(served, monkeypatch):
     monkeypatch.setattr(objects, "PAUSE_S", 0.0)
     bucket = f"imported-{next(NUMBERS)}"
-    minio, s3 = FakeSource(bucket), served.client()
+    minio, s3, deployment = FakeSource(bucket), served.client(), Deployment(bucket, keys=(ROOT,))
 
     def run(*, delete=False, removed=None):
         """Make a pass over the bucket, or else call `removed` with the removed buckets."""
@@ -107,9 +107,9 @@ def moved(served, monkeypatch):
             files = await served.world.client(f"import-{next(NUMBERS)}")
             copier = objects.Copier(files=files, source=minio, tally=tally, delete=delete, **ports)
             if removed is not None:
-                await removed(RemovedBuckets(copier, bucket, ROOT_INO))
+                await removed(RemovedBuckets(copier, deployment, ROOT_INO))
                 return
-            await BucketImport(copier, Deployment(bucket), ROOT_INO, GATEWAY).run(bucket)
+            await BucketImport(copier, deployment, ROOT_INO, GATEWAY).run(bucket)
 
         served.do(one_pass)
         return tally.counts, messages
@@ -260,6 +260,20 @@ def test_the_copy_of_a_removed_bucket_is_closed_and_deleted_only_by_name(moved, 
     moved.s3.delete_object(Bucket=name, Key="ours", VersionId=ours)
     assert delete()[1] == []
     assert name not in [one["Name"] for one in moved.s3.list_buckets()["Buckets"]]
+
+
+def test_a_file_that_was_moved_or_linked_in_cfs_outlives_its_original(moved, served):
+    for key in (b"x", b"y"):
+        moved.minio.add(key, key)
+    moved.run()
+    mount = Mount(served, moved.bucket)
+    top = mount.stat().ino
+    served.do(served.files.rename, top, b"x", top, b"moved")
+    served.do(served.files.link, mount.stat("y").ino, top, b"linked")
+    moved.minio.stored = []
+    counts, messages = moved.run(delete=True)
+    assert (counts.deleted, messages) == (1, [])
+    assert (mount.read("moved"), mount.read("linked")) == (b"x", b"y")
 
 
 def test_a_copy_that_was_renamed_in_cfs_is_no_removed_bucket(moved, served):

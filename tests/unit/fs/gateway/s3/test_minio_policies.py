@@ -18,6 +18,9 @@ from cfs.fs.gateway.s3.objects.settings import BucketConfiguration
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 
 TAGGED = {"StringEquals": {"s3:ExistingObjectTag/public": "yes"}}
+NO_VERSION = {"StringEquals": {"s3:versionid": [""]}}
+REFERRED = {"StringNotEquals": {"aws:Referer": [""]}}
+OWN_SITE = {"StringLike": {"aws:Referer": ["", "https://site/*"]}}
 NAMED = {"StringEquals": {"aws:username": "ann"}}
 ANN = Key(access="ann", secret="", user="ann", uid=7, gid=7)
 REQUESTS = {
@@ -41,9 +44,10 @@ ALL = rule("Allow", "*", "*")
 
 def allowed(passes, user):
     """Name the requests to the bucket `photos` that a function accepts."""
-    names, values = [], {"aws:username": user and user.user}.get
+    names = []
     for name, (action, key, version) in REQUESTS.items():
         with suppress(S3Error):
+            values = {"aws:username": user and user.user, "s3:versionid": version or None}.get
             intent = evaluation.AccessRequest(user, key, action, values, version=version)
             names += [name] * passes(intent)
     return " ".join(names)
@@ -71,6 +75,21 @@ def allowed(passes, user):
         ([ALL, rule("Deny", "PutBucketQOS", "*")], "list history get old own put", False),
         ([ALL, rule("Deny", "", "*", NotAction="s3:GetObject")], "get old own", False),
         ([ALL, rule("Deny", "*", NotResource=policy.ARN + "photos/x")], "get old put", False),
+        (
+            [ALL, rule("Deny", "GetObject", "*", Condition=NO_VERSION)],
+            "list history old put",
+            False,
+        ),
+        (
+            [rule("Allow", "GetObject", "*", Condition={"Null": {"s3:versionid": [True]}})],
+            "",
+            False,
+        ),
+        (
+            [rule("Allow", "PutObject", "*", Condition={"Null": {"aws:Referer": [False]}})],
+            "put",
+            False,
+        ),
         ([rule("Allow", "*", "*", Condition=TAGGED)], "", True),
         ([rule("Allow", "PutObject", "photos/${jwt:sub}", "photos/x")], "put", True),
         ([ALL, rule("Deny", "*Object", "photos/x", Condition=TAGGED)], "list history own", True),
@@ -84,6 +103,26 @@ def test_an_identitys_policy_allows_what_it_did_or_is_reported(statements, expec
     assert allowed(lambda i: not evaluation.of_identity("photos", Namespace(), i), key) == expected
     assert bool(omitted) == is_reported
     assert identity_policy.accept(text) == text
+
+
+def test_a_restated_policy_is_the_same_in_any_order_and_gives_no_more_than_minio():
+    copies = {"StringLike": {"s3:x-amz-copy-source": ["/b/secret/*"]}}
+    statements = [
+        rule("Allow", "DeleteObjectVersion", "b/*"),
+        rule("Allow", "PutObject GetObjectVersionTagging ListAllMyBuckets", "b/y", "b/x"),
+        rule("Deny", "PutObject", "b/dir", Condition=copies),
+    ]
+    text = identity_document({"Statement": statements}, "p", pytest.fail)
+    assert json.loads(text)["Statement"] == [
+        rule("Allow", "ListAllMyBuckets PutObject", "b/x", "b/y"),
+        rule(
+            "Deny",
+            "PutObject",
+            "b/dir",
+            "b/dir/",
+            Condition={"StringLike": {"s3:x-amz-copy-source": ["b/secret/*"]}},
+        ),
+    ]
 
 
 def public(*arguments, **more):
@@ -104,6 +143,32 @@ FOR_ANN = public("Allow", "PutObject", "photos/*", Principal={"AWS": ["ann"]})
             "list get own",
             "",
             True,
+            False,
+        ),
+        ([public("Deny", "GetObjectVersion", "photos/x")], "list own", "", False, False),
+        (
+            [public("Allow", "PutObject", "photos/*", Condition=REFERRED)],
+            "list get own",
+            None,
+            False,
+            False,
+        ),
+        (
+            [public("Allow", "PutObject", "photos/*", Condition=OWN_SITE)],
+            "list get own put",
+            None,
+            False,
+            False,
+        ),
+        (
+            [
+                public(
+                    "Deny", "GetObject", "photos/x", Condition={"StringLike": {"aws:username": "*"}}
+                )
+            ],
+            "list own",
+            "",
+            False,
             False,
         ),
         ([FOR_ANN], "list get own", "", True, False),
