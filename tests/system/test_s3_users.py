@@ -58,9 +58,20 @@ def test_the_page_gives_and_withdraws_access(cluster, tmp_path):
     assert {outcome(s3.list_buckets) for s3 in (app, ann, camera)} == {"InvalidAccessKeyId"}
 
 
+def test_a_key_that_may_read_no_versions_restores_no_snapshot(cluster):
+    api = connect(cluster)
+    api.post("/buckets", name="past", user="root")
+    api.put("/objects/content", b"old", bucket="past", path="f")
+    cfs("snapshot", "create", "before", cluster.mount / "past", "--dir", cluster.state / "admin")
+    for more, status in (([], 403), (["s3:GetObjectVersion"], 200)):
+        limit = policy_of(allow(["s3:GetObject", "s3:PutObject", "s3:ListBucket", *more]))
+        session = sign_in_with_key(api, api.post("/keys", user="root", policy=limit))
+        session.post("/objects/restore", bucket="past", path="f", snapshot="before", expect=status)
+
+
 def test_the_admin_api_manages_users_who_sign_in_to_the_console(cluster):
     api, reading = connect(cluster), policy_of(allow(["s3:List*", "s3:Get*"], "team", "team/*"))
-    api.post("/buckets", name="team", user="4001")
+    api.post("/buckets", name="team", user="root")
     api.put("/objects/content", b"x", bucket="team", path="f")
     assert "has a comment" in str(api.post("/policies", name="p", document="//", expect=400))
     api.post("/policies", name="team", document=reading)
@@ -76,6 +87,8 @@ def test_the_admin_api_manages_users_who_sign_in_to_the_console(cluster):
     session.get("/users", expect=403)
     link = session.post("/objects/link", bucket="team", path="f", valid_s=600)["path"]
     assert Api(api.url).send("GET", link)[0] == 200
+    api.put("/objects/content", b"another", bucket="team", path="f", replace="true")
+    assert Api(api.url).send("GET", link)[0] == 404
     api.post("/groups/remove", name="team", users=["carl"])
     session.get("/objects", bucket="team", expect=403)
     assert Api(api.url).send("GET", link)[0] == 403

@@ -71,7 +71,7 @@ def request(kv: Writer, reason: str, now_ms: int) -> None:
 def request_policies(kv: Writer, now_ms: int) -> None:
     """Suspend the bucket policies of a file system that has gone back, and have them listed."""
     if records.get_counters(kv).level >= levels.S3_USERS:
-        reason = "bucket policies return with their directories; they allow nothing for now"
+        reason = "buckets return with their earlier policies; no policy opens them for now"
         begin(kv, Review.of(reason, ()), now_ms, POLICIES)
 
 

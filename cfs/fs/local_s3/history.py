@@ -31,8 +31,10 @@ from cfs.fs.client.files import Files
 from cfs.fs.client.inodes.xattr_names import acl_xattr
 from cfs.fs.client.numbers import live_ino
 from cfs.fs.client.trash import NAME as TRASH_NAME
-from cfs.fs.gateway.s3.auth import grants
+from cfs.fs.gateway.s3.auth import evaluation, grants
 from cfs.fs.gateway.s3.auth.admitted import Admitted
+from cfs.fs.gateway.s3.auth.condition_keys import value_of
+from cfs.fs.gateway.s3.auth.evaluation import AccessRequest
 from cfs.fs.gateway.s3.objects import keys
 from cfs.fs.gateway.s3.objects.buckets import principal_of
 from cfs.fs.gateway.s3.objects.listing import ListQuery
@@ -122,7 +124,9 @@ class History:
 
     async def restore_from_snapshot(self, name: str, path: str) -> None:
         """Store a file of a snapshot at its path."""
-        reader, route = await self._own(*await self._admit("GET", path), path)
+        request, admitted = await self._admit("GET", path)
+        _require_versions(request)
+        reader, route = await self._own(request, admitted, path)
         past, depth = await self._in_snapshot(name, reader, route)
         file = await self._objects.tree.find(past, route.rest(depth))
         access.check(file.attr, past.principal.caller, access.READ)
@@ -201,7 +205,9 @@ class History:
             return await for_each(shown.page, partial(self._undelete, files, shown), at_once=1)
 
     async def _undelete(self, files: Files, shown: _Shown, path: str) -> None:
-        bucket, route = await self._own(*await self._admit("PUT", path), path)
+        request, admitted = await self._admit("PUT", path)
+        _require_versions(request)
+        bucket, route = await self._own(request, admitted, path)
         route.check_addition(bucket.principal.caller)
         names = tuple(filter(None, self._place(files, "").inside.split("/")))
         directories = {names: bucket.ino}
@@ -317,6 +323,14 @@ class _Visibility:
         listable = self._listable.get(ino, False)
         self._listable |= dict.fromkeys(chain, listable)
         return listable
+
+
+def _require_versions(request: S3Request) -> None:
+    """Refuse an earlier file to a key whose own or user's policies withhold earlier versions."""
+    intent = AccessRequest(
+        request.user, request.key, "GetObjectVersion", partial(value_of, request)
+    )
+    evaluation.require(request.bucket, request.access, intent)
 
 
 def _read_trash(place: Place, *, exact: bool) -> list[DeletedEntry]:

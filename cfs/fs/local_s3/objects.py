@@ -97,13 +97,20 @@ class Objects:
         """Return an object, whose body is a stream unless it is small."""
         return await self._send("GET", path, _version(version), headers)
 
-    async def describe(self, path: str, version: str) -> tuple[Attr, ObjectMetadata]:
-        """Return the attributes and metadata of an object that the user may read."""
+    async def describe(self, path: str, version: str) -> tuple[Attr, ObjectMetadata, bool]:
+        """Return the attributes and metadata of an object that the user may read.
+
+        The flag says whether the object's owner has stored it. S3 users, and all users under
+        `BucketOwnerEnforced`, store objects in the name of the bucket's owner.
+        """
         request = request_for(self.requester, "GET", self.bucket, path, query=_version(version))
         parsed, bucket = await self.local.admit(self.requester, request)
         file, metadata = await self.local.gateway.objects.find(bucket, parsed.key, version)
         access.check(file.attr, bucket.principal.caller, access.READ)
-        return file.attr, metadata
+        is_open = bucket.private or bool(bucket.settings.ownership)
+        has_users = any(user.owner in {None, bucket.attr.uid} for user in parsed.access.users)
+        is_shared = bucket.is_owner_enforced or (is_open and has_users)
+        return file.attr, metadata, not (is_shared and file.attr.uid == bucket.attr.uid)
 
     async def write(self, path: str, body: Body, kind: str, *, replace: bool) -> str:
         """Store an object with a media type, and return its ETag; durable on return."""

@@ -51,10 +51,13 @@ async def withdrawn_policy(rig: Rig) -> None:
     """A bucket policy that was deleted after the backup allows nothing until its review."""
     site = rig.primary
     await site.command("s3_key_create", user="root", uid=0, gid=0)
+    await site.command("s3_user_add", name="ann")
     public = {"Effect": "Allow", "Principal": "*", "Action": "s3:*", "Resource": f"{ARN}{BUCKET}/*"}
 
     async def publish(files: Any) -> None:
         await files.make_directories("/without-policy")
+        private = await files.make_directories("/private")
+        await files.setxattr(private.ino, b"trusted.s3.ownership", b'"BucketOwnerEnforced"')
         for request in (
             (),
             ("k", "", b"x"),
@@ -79,6 +82,7 @@ async def withdrawn_policy(rig: Rig) -> None:
     await trio.sleep(60)
     listed = "".join((await site.cfs("admin", "review")).lines)
     rig.require(f"bucket {BUCKET}" in listed and "without-policy" not in listed, listed)
+    rig.require("S3 users to S3 bucket private" in listed, listed)
     rig.require(await has_review(site), "the status asks for no review")
     rig.require(not await site.client(is_public), "the bucket is open before its review")
     await site.cfs("admin", "review", "--done")

@@ -376,7 +376,7 @@ async def create_link(call: UserCall, request: NewLink) -> Link:
             "that lasts longer"
         )
     async with _audited(call, "file_link", request), _bucket(call, request) as objects:
-        attr, _ = await retry_on_enoent(partial(objects.describe, request.path, request.version))
+        attr, *_ = await retry_on_enoent(partial(objects.describe, request.path, request.version))
     key, is_key = objects.requester.key, isinstance(holder, Key)
     ticket = tickets.Ticket(
         holder=_name_in_ticket(holder),
@@ -408,8 +408,9 @@ async def follow_link(visit: Visit, request: SharedFile) -> Response:
     if not path or not ticket.bucket:  # only the holder of the key can have signed this
         raise BadRequest(403, "the link names no file; ask for a new one")
     async with _open(visit, key, ticket.bucket) as objects:
-        attr, metadata = await retry_on_enoent(partial(objects.describe, path, ticket.version))
-        is_upload = metadata.key == key_digest(ticket.bucket, ticket.path)
+        describe = partial(objects.describe, path, ticket.version)
+        attr, metadata, is_owners = await retry_on_enoent(describe)
+        is_upload = is_owners and metadata.key == key_digest(ticket.bucket, ticket.path)
         if ticket.ino not in {0, attr.ino} and not (is_upload and attr.uid == ticket.uid):
             raise BadRequest(404, "another file has taken this file's name; ask for a new link")
         return await _send_file(visit, objects, path, ticket.version, metadata.etag)

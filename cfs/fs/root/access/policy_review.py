@@ -1,8 +1,10 @@
 """Suspends and lists the bucket policies that a metadata restore has brought back.
 
-A bucket's policy is an attribute of its directory, so no storage node knows of its withdrawal.
-While this job lasts, the gateways apply only the denials of bucket policies. It ends at once if no
-bucket has one, and otherwise waits with their list, like the review of credentials (`review`).
+A bucket's policy is an attribute of its directory, so no storage node knows of its withdrawal or
+of a later Deny. The policies of users are newer than the buckets, and may mean a later one of the
+same name. While this job lasts, bucket policies therefore only deny, and those of users open no
+private bucket. It ends at once if that affects no bucket, and otherwise waits with their list,
+like the review of credentials (`review`).
 """
 
 from __future__ import annotations
@@ -31,6 +33,9 @@ from cfs.fs.root.runtime.feature import Feature
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.runtime import Runtime
+
+_POLICY = bucket_settings.PREFIX + b"policy"
+_PRIVATE = {bucket_settings.ACL, bucket_settings.PREFIX + b"ownership"}
 
 
 class PolicyReview:
@@ -66,7 +71,9 @@ class PolicyReview:
 
     async def _with_policies(self, files: Files) -> AsyncIterator[str]:
         state = await self._runtime.replica.read()
-        mapped = [b for b in ACCESS.read(self._runtime.vault, state).buckets if b.path]
+        table = ACCESS.read(self._runtime.vault, state)
+        mapped = [bucket for bucket in table.buckets if bucket.path]
+        with_users = {user.volume for user in table.users}
         others = [
             (v.number, v.name, v.root) for v in volumes.read_all(state) if v.phase == Phase.READY
         ]
@@ -76,8 +83,12 @@ class PolicyReview:
                 names = (e.name.decode(errors="replace") for e in page if stat.S_ISDIR(e.kind))
                 paths = {name: name for name in names} | paths
             for name, path in sorted(paths.items()):
-                if await _has_policy(files, root, path):
-                    yield f"the policy of S3 bucket {name}" + f" of volume {volume}" * bool(number)
+                attributes = await _attributes(files, root, path)
+                where = f"S3 bucket {name}" + f" of volume {volume}" * bool(number)
+                if _POLICY in attributes:
+                    yield f"the policy of {where}"
+                elif number in with_users and attributes & _PRIVATE:
+                    yield f"the access of S3 users to {where}"
 
     def _open(self) -> list[Review]:
         specs = (job.spec for job in self._jobs.active(POLICIES) if job.spec["count"])
@@ -87,21 +98,21 @@ class PolicyReview:
         return [
             Problem(
                 kinds.RESTORE_UNREVIEWED,
-                "bucket policies allow nothing, because a recovery may have brought back withdrawn "
-                f"ones ({examples(review)}): check them with {COMMAND}",
+                "policies open no bucket, because a recovery may have brought back withdrawn "
+                f"rights ({examples(review)}): check them with {COMMAND}",
             )
             for review in self._open()
         ]
 
 
-async def _has_policy(files: Files, root: int, path: str) -> bool:
-    """Return whether a bucket may have a policy. Only gateways know which links to follow."""
+async def _attributes(files: Files, root: int, path: str) -> set[bytes]:
+    """Return the names of a bucket's attributes. Only gateways know which links to follow."""
     ino = root
     with suppress_errno(errno.ENOENT, errno.ENOTDIR):
         for name in filter(None, path.split("/")):
             attr = await files.lookup(ino, name.encode(errors="surrogateescape"))
             if stat.S_ISLNK(attr.mode):
-                return True
+                return {_POLICY}
             ino = attr.ino
-        return await files.find_xattr(ino, bucket_settings.PREFIX + b"policy") is not None
-    return False
+        return set(await files.listxattr(ino))
+    return set()

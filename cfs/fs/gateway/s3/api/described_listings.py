@@ -15,7 +15,7 @@ from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError
 from cfs.core.meta import access
 from cfs.fs.gateway.s3.auth.admitted import Admitted
-from cfs.fs.gateway.s3.objects.locks import lock_headers
+from cfs.fs.gateway.s3.objects.locks import HOLD, MODE, UNTIL, lock_headers
 from cfs.fs.gateway.s3.objects.metadata import ObjectMetadata
 from cfs.fs.gateway.s3.protocol.documents import Content
 from cfs.fs.gateway.s3.protocol.errors import S3Error, translated
@@ -36,7 +36,9 @@ async def description(
     single = replace(request, key=key, query={"versionId": version})
     headers = {"content-type": metadata.type} if metadata.type else {}
     headers |= metadata.headers
-    headers |= {name.title(): value for name, value in lock_headers(attr).items()}
+    hidden = await hidden_locks(open_bucket, single, attr)
+    locks = lock_headers(attr).items()
+    headers |= {name.title(): value for name, value in locks if name not in hidden}
     headers |= {f"x-amz-meta-{name}".title(): value for name, value in metadata.meta.items()}
     elements: list[tuple[str, Content]] = []
     if headers and await is_allowed(open_bucket, replace(single, action="GetObject"), attr):
@@ -47,6 +49,19 @@ async def description(
     ):
         elements.append(("UserTags", urlencode(metadata.tags)))
     return elements
+
+
+async def hidden_locks(open_bucket: Open, request: S3Request, attr: Attr) -> set[str]:
+    """Return the headers of an object's lock that the policies of a user or key do not allow."""
+    key, hidden = request.user, set[str]()
+    if attr.protection is not None and key is not None and (key.s3_user or key.policy):
+        for action, names in (
+            ("GetObjectRetention", {MODE, UNTIL}),
+            ("GetObjectLegalHold", {HOLD}),
+        ):
+            if not await is_allowed(open_bucket, replace(request, action=action), attr):
+                hidden |= names
+    return hidden
 
 
 async def is_allowed(open_bucket: Open, request: S3Request, attr: Attr) -> bool:

@@ -12,7 +12,7 @@ from cfs.core.errors import FsError
 from cfs.core.meta import access
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations
-from cfs.fs.gateway.s3.api.described_listings import is_allowed
+from cfs.fs.gateway.s3.api.described_listings import hidden_locks, is_allowed
 from cfs.fs.gateway.s3.api.members import META, WITH_TAGS
 from cfs.fs.gateway.s3.auth.admitted import Admitted
 from cfs.fs.gateway.s3.objects.listing import KEYS_MAX
@@ -97,7 +97,9 @@ class ObjectOperations:
         bucket = await self._buckets.open(request)
         file, metadata = await self.find(bucket, request.key, request.query.get("versionId", ""))
         access.check(file.attr, bucket.principal.caller, access.READ)
-        headers = object_headers(request, file, metadata)
+        hidden = await hidden_locks(self._buckets.open, request, file.attr)
+        described = object_headers(request, file, metadata).items()
+        headers = {name: value for name, value in described if name not in hidden}
         try:
             check_read(request.headers, metadata.etag, file.attr.mtime_ns)
         except S3Error as error:

@@ -13,6 +13,7 @@ from cfs.fs.gateway.s3.api.object_operations import (
     sum_elements,
     version_header,
 )
+from cfs.fs.gateway.s3.auth.admitted import Admitted
 from cfs.fs.gateway.s3.auth.users import uid_of
 from cfs.fs.gateway.s3.objects.listing import KEYS_MAX, common_prefix
 from cfs.fs.gateway.s3.objects.metadata import PARTS_MAX, ObjectMetadata, read_metadata, size_of
@@ -145,7 +146,7 @@ class UploadOperations:
 
     async def _already_completed(
         self,
-        bucket: Bucket,
+        bucket: Admitted,
         request: S3Request,
         wanted: list[RequestedPart],
         error: FsError | S3Error,
@@ -262,12 +263,13 @@ class UploadOperations:
         bucket = await self._buckets.open(request, writes=True)
         return bucket, await self._find_own(bucket, request)
 
-    async def _find_own(self, bucket: Bucket, request: S3Request) -> Upload:
+    async def _find_own(self, bucket: Admitted, request: S3Request) -> Upload:
         """Find the upload that an S3 request adds to or completes. Raises AccessDenied."""
         await self._objects.tree.check_writable(bucket, request.key)
         upload = await self._uploads.find(bucket, request.query["uploadId"], request.key)
         sponsored = request.user is None or request.user.uid != bucket.principal.uid
-        foreign = sponsored and upload.record.user != _name(request)
+        # As in IAM, S3 users act for one owner, and so may add to each other's uploads.
+        foreign = sponsored and not bucket.delegated and upload.record.user != _name(request)
         if foreign or not upload.is_of(bucket.principal, _name(request)):
             raise S3Error("AccessDenied", f"upload {upload.id} was begun by another user")
         return upload

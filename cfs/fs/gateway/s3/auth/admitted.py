@@ -30,6 +30,8 @@ class Admitted(Bucket):
     """Whether the bucket's ACL was set through S3, which makes new objects private."""
     legacy: bool
     """Whether S3 ACLs have no effect, since neither the cluster nor the bucket enabled them."""
+    is_managed: bool = False
+    """Whether it has ownership controls, or an ACL that no `chmod` has replaced; for S3 users."""
     by_policy: bool = False
     """Whether the request runs with the credentials of the bucket policy's author."""
     delegated: bool = False
@@ -50,10 +52,9 @@ class Admitted(Bucket):
     def is_open_to(self, user: User) -> bool:
         """Return whether an S3 user's policies can lend the credentials of the bucket's owner.
 
-        They cannot in a directory whose access was never set through S3, such as `/home`.
+        They cannot in a directory whose access is not set through S3, such as `/home`.
         """
-        is_private = self.private or bool(self.settings.ownership)
-        return is_private and user.owner in {None, self.attr.uid}
+        return self.is_managed and user.owner in {None, self.attr.uid}
 
     def is_closed_to(self, user: User) -> bool:
         """Return whether an S3 user's policies allow nothing here, because of its `owner`."""

@@ -118,6 +118,9 @@ class Authorization:
         attr = await self.files.getattr(directory.ino)
         settings = await read_settings(self.files, directory.ino)
         private = grants.XATTR in await self.files.listxattr(directory.ino)
+        is_managed = bool(settings.ownership)
+        if private and not is_managed and user is not None and user.s3_user:
+            is_managed = await grants.recorded(self.files, attr) is not None
         return Admitted(
             name,
             directory.ino,
@@ -126,6 +129,7 @@ class Authorization:
             attr=attr,
             settings=settings,
             private=private,
+            is_managed=is_managed,
             legacy=not (access.private or private or settings.ownership),
         )
 
@@ -146,6 +150,8 @@ class Authorization:
         if not intent.action:
             return bucket
         if allowed and intent.user and bucket.is_closed_to(access.holder_of(intent.user).user):
+            allowed = set()
+        if access.unreviewed and bucket.is_managed:  # it may lack a later Deny, or be a namesake
             allowed = set()
         permission = evaluation.of_bucket(name, bucket.settings, access, intent, allowed)
         admitted = await self._admit(bucket, access, intent, permission)
@@ -224,8 +230,8 @@ class _Decision:
             message = f"user {intent.user.user} may not {intent.action} in bucket {bucket.name}"
             if intent.user.s3_user:
                 message += f": a policy allows it, but not the file permissions of uid {self._uid}"
-        if self._access.unreviewed and bucket.settings.policy:
-            message += "; after a restore, the bucket's policy waits for cfs admin review"
+        if self._access.unreviewed and (bucket.settings.policy or bucket.is_managed):
+            message += "; after a restore, the bucket waits for cfs admin review"
         raise S3Error("AccessDenied", message)
 
     async def _sponsored(self, *, published: bool) -> Admitted | None:

@@ -208,6 +208,35 @@ def test_in_a_private_bucket_a_policy_gives_at_most_the_owners_access(sts):
     assert not may(sts.eve.get_object, bucket, "dir/new")
 
 
+def test_no_policy_opens_a_private_bucket_before_the_review_of_a_restore(sts):
+    bucket = sts.bucket("f")
+    give(sts, allow("s3:*"), unreviewed=True)
+    assert "cfs admin review" in refusal(sts.eve.get_object, Bucket=bucket, Key="f")
+    assert may(sts.ann.get_object, bucket, "f")
+
+
+def test_a_chmod_closes_a_bucket_to_the_policies_of_users(sts):
+    bucket = sts.bucket("f")
+    give(sts, allow("s3:*"))
+    assert may(sts.eve.get_object, bucket, "f")
+    sts.change(f"/{bucket}", mode=0o1777)
+    assert not may(sts.eve.get_object, bucket, "f")
+
+
+def test_a_user_adds_to_the_owners_upload_and_sees_only_the_locks_that_it_may(sts):
+    bucket = sts.bucket(ObjectLockEnabledForBucket=True)
+    sts.ann.put_object(Bucket=bucket, Key="held", ObjectLockLegalHoldStatus="ON")
+    upload = {"UploadId": sts.ann.create_multipart_upload(Bucket=bucket, Key="k")["UploadId"]}
+    for more, status in (([], None), (["s3:GetObjectLegalHold"], "ON")):
+        give(sts, allow(["s3:GetObject", "s3:PutObject", *more]))
+        head = sts.eve.head_object(Bucket=bucket, Key="held")
+        assert head.get("ObjectLockLegalHoldStatus") == status
+    assert may(sts.eve.upload_part, bucket, "k", PartNumber=1, **upload)
+    give(sts)
+    sts.allow(bucket, {"AWS": "eve"}, "s3:PutObject")
+    assert not may(sts.eve.upload_part, bucket, "k", PartNumber=1, **upload)
+
+
 def test_a_user_with_an_owner_reaches_and_creates_only_that_owners_buckets(sts):
     anns = sts.bucket("f")
     give(sts, allow("s3:*"), user=replace(EVE, owner=BOB.uid))
