@@ -64,6 +64,7 @@ _SETTERS = frozenset({SetAttr, SetXattr, RemoveXattr})
 _REMOVALS = frozenset({Unlink, Rmdir, Rename})
 _OBSERVED = _SETTERS | _REMOVALS | {Link, Store}
 _COMPARED = ("mode", "uid", "gid", "acl", "default_acl", "size", "mtime_ns")
+_READABLE = stat.S_IRUSR | stat.S_IRGRP | stat.S_IROTH
 _CHANGE = access.WRITE | access.SEARCH
 
 
@@ -148,16 +149,12 @@ def is_unaffected(
         return False
     needs = list(names)
     if type(op) in _SETTERS:
-        if _resizes(op):
-            needs += _ANY_ATTRIBUTE, _LINKS
-        elif not _repeats(op, inode):
+        if not _repeats(op, inode):
             needs += _overwritten(op)
         if op.caller is None and not _may_set(inode, op, user):
             needs += _WITHDRAWN, _OWNER
     elif not stat.S_ISDIR(inode.mode):
         needs += _needs_of_file(kv, ino, inode, op, user)
-        if type(op) is Unlink and _has_xattrs(history):
-            return False  # they would be lost with the file
     elif needs:  # otherwise the directory itself is renamed or removed
         needs += _permissions(kv, inode, op, user) if op.caller is None else ()
     return not any(_hash(need) in history.changes for need in needs)
@@ -169,18 +166,16 @@ def _needs_of_file(kv: Reader, ino: int, file: Inode, op: Any, user: Caller | No
         return []
     if type(op) is Link:
         return [_LINKS]
-    if type(op) is not Unlink and (type(op) is not Rename or op.ino != ino):
-        return [_ANY_ATTRIBUTE]  # the replacement could give back a withdrawn permission
-    parent = _inode(kv, op.parent)
+    if type(op) not in {Unlink, Rename}:
+        return [_ANY_ATTRIBUTE]
+    is_replaced = type(op) is Rename and op.ino != ino
+    parent = _inode(kv, op.new_parent if is_replaced else op.parent)
     is_free = op.caller is not None or parent is None or _may_remove(parent, [file], user)
-    return [] if is_free else [_OWNER]
-
-
-def _has_xattrs(history: History) -> bool:
-    """Return whether a file's history has an extended attribute: any change of another kind."""
-    known = set(map(_hash, (_WITHDRAWN, _OWNER, _OWNER_OR_MODE, _ANY_ATTRIBUTE, _LINKS)))
-    starts = range(0, len(history.changes), HASH_BYTES)
-    return any(history.changes[at : at + HASH_BYTES] not in known for at in starts)
+    needs = [] if is_free else [_OWNER]
+    if is_replaced:  # the new file must not give back a permission to write or to read
+        is_public = not file.acl and file.mode & _READABLE == _READABLE
+        needs.append(_WITHDRAWN if is_public else _OWNER_OR_MODE)
+    return needs
 
 
 def _permissions(kv: Reader, directory: Inode, op: Any, user: Caller | None) -> list[bytes]:

@@ -321,10 +321,12 @@ FILE_CHANGES: dict[str, Callable[[Files, int, int], Awaitable[object]]] = {
     "read": lambda f, _work, _ino: f.read_file("/work/old"),
     "write": lambda f, _work, ino: append(f, ino, b"!"),
     "truncate": lambda f, _work, ino: f.setattr(ino, size=1),
+    "empty": lambda f, _work, ino: f.setattr(ino, size=0),
     "touch": lambda f, _work, ino: f.setattr(ino, mtime_ns=5),
     "chmod": lambda f, _work, ino: f.setattr(ino, mode=0o600),
     "keep the mode": lambda f, _work, ino: f.setattr(ino, mode=0o644),
     "keep the owner": lambda f, _work, ino: f.setattr(ino, uid=0, gid=0),
+    "protect": lambda f, _work, ino: f.setattr(ino, mode=0o444),
     "share": lambda f, _work, ino: f.setattr(ino, mode=0o666),
     "setxattr": lambda f, _work, ino: f.setxattr(ino, b"user.a", b"1"),
     "link": lambda f, work, ino: f.link(ino, work, f.client.name.encode()),
@@ -338,6 +340,9 @@ FILE_UNRELATED = [
     ("rename", "link"),
     ("unlink", "link"),
     ("unlink", "chmod"),
+    ("unlink", "setxattr"),
+    ("replace", "setxattr"),
+    ("replace", "share"),
     ("chmod", "setxattr"),
     ("chmod", "chmod"),
     ("replace", "keep the mode"),
@@ -349,7 +354,6 @@ FILE_CONFLICTS = [
     ("unlink", "truncate"),
     ("rename", "touch"),
     ("replace", "chmod"),
-    ("unlink", "setxattr"),
     ("chmod", "share"),
     ("chmod", "unlink"),
     ("link", "link"),
@@ -396,5 +400,27 @@ def test_only_a_change_of_its_data_conflicts_with_a_queued_commit(rival: str) ->
         assert await is_stored(world, a) == is_unrelated
         assert (await b.read_file("/work/old") == b"from a") == is_unrelated
         assert (b"done" in await names(b)) == is_unrelated
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("queued", ["empty", "replace"])
+@pytest.mark.parametrize("rival", ["link", "setxattr", "share", "protect", "chmod", "write"])
+def test_a_file_is_overwritten_unless_it_was_written_or_closed(queued: str, rival: str) -> None:
+    async def scenario(world: World) -> None:
+        a, b, work = await clients(world)
+        ino = (await a.lookup(work, b"old")).ino
+        await a.setattr(ino, uid=ANN, gid=ANN, mode=0o664)
+        await append(a, ino, b"123")
+        world.cut.add("a")
+        token = USER.set(USERS["other" if rival == "chmod" else "member"])
+        await FILE_CHANGES[queued](a, work, ino)
+        USER.reset(token)
+        await create(a, work, b"after")
+        await FILE_CHANGES[rival](b, work, ino)
+        await b.sync()
+        is_unrelated = rival in {"link", "setxattr", "share"}
+        assert await is_stored(world, a) == is_unrelated
+        assert (b"after" in await names(b)) == is_unrelated
 
     run(scenario, seeds=1)
