@@ -97,7 +97,7 @@ SITE = [
 ]
 
 
-@pytest.fixture(scope="module", params=["new", "1.2.0"])
+@pytest.fixture(scope="module", params=["new", pytest.param("1.2.0", marks=pytest.mark.old_level)])
 def move(request, tmp_path_factory):
     """A MinIO with identities of every kind, and its copy after two passes."""
     if not MINIO.with_name("mc").exists():
