@@ -645,9 +645,12 @@ async def an_overdrawn_volume_accepts_no_data(scene: Scene) -> None:
         return 0
 
     async def upload(files: Any) -> Any:
-        await put(files, own_id(files, 1), size=KIB)
-        await trio.sleep(2)
-        return await put(files, own_id(files, 2), size=KIB)
+        """Return the first refusal. An idle node learns of a limit after one fragment."""
+        for number in range(len(scene.cluster.storages()) + 1):
+            if isinstance(reply := await put(files, own_id(files, number + 1), size=KIB), CfsError):
+                return reply
+            await trio.sleep(2)
+        return None
 
     async def empty_trash(files: Any) -> None:
         trash = await files.walk("/.snapshots/.trash")
