@@ -254,10 +254,12 @@ class Machine:
             for disk in usable
             if disk.path in holders and self._is_due(holders[disk.path], now)
         ]
-        used = self._own_drives.union(*(devices[path].drives for path in holders))
-        missing = now.wanted - len(holders)
+        used, missing = self._own_drives, now.wanted
+        for path in holders:  # they may have turned out to share a drive
+            missing -= used.isdisjoint(devices[path].drives)
+            used |= devices[path].drives
         for disk in sorted(usable, key=lambda disk: not disk.device.is_ssd):
-            if missing > 0 and used.isdisjoint(disk.device.drives):
+            if missing > 0 and disk.path not in holders and used.isdisjoint(disk.device.drives):
                 targets.append(disk.path)
                 used |= disk.device.drives
                 missing -= 1

@@ -44,16 +44,19 @@ from cfs.fs.meta.mirror.copy_format import (
     note_name,
     notes_among,
 )
-from cfs.fs.meta.mirror.ending import Readable, applied_of
+from cfs.fs.meta.mirror.ending import Readable, applied_of, groups_after
 from cfs.fs.meta.mirror.history import History, is_later_move
 from cfs.fs.meta.mirror.replay import Replay
 from cfs.fs.meta.mirror.sources import MirroredLog, MirroredStore, Reverted
 from cfs.fs.meta.mirror.survey import MasterKey, Members, Survey
+from cfs.fs.meta.state.snapshot import check_digest
 from cfs.net.log import LOG
 from cfs.net.ports import Entropy, WallClock
 
 STEP_S = 0.5
 """How long one call works on a long task, so that it does not delay a shutdown."""
+VERIFIED_BYTES_MAX = 128 << 20
+"""The largest state that a start compares with its digests, which takes a few seconds."""
 _ERRORS = (CfsError, OSError, lmdb.Error)
 _T = TypeVar("_T")
 
@@ -176,6 +179,8 @@ class Mirror:
             for disk, copy in self._current(groups)
             if self.log.end != NO_LOG and (not runs or runs[-1].number == copy.ending.run)
         ]
+        if sources and self.store.bytes_used() <= VERIFIED_BYTES_MAX:
+            self._verify_state(groups, sources)
         if any(not self.log.holds(copy.log_writes) for _, copy in sources):
             self._restore_log(sources)
         try:
@@ -290,6 +295,26 @@ class Mirror:
             if copy.last.is_complete and copy.matches(groups)
             if not proof.is_outdated(copy.witness, witnesses)
         ]
+
+    def _verify_state(
+        self, groups: Mapping[bytes, bytes], sources: list[tuple[DataDisk, Readable]]
+    ) -> None:
+        """Repair stale records before any change rests on them. Raises Corrupt if that fails."""
+        try:
+            for group in applied_of(groups):
+                check_digest(self.store, group)
+        except Corrupt:
+            for disk, copy in sources:
+                if groups_after(copy.last_write) != groups:  # its last write is still to be undone
+                    continue
+                with suppress(*_ERRORS):
+                    file = Reader(disk.directory, copy.path.name, disk.run)
+                    _finish((replay := Replay.of(copy.cipher, file, copy.end)).check())
+                    if not replay.damage:
+                        _finish(self.store.repair(replay, set()))
+                        LOG.warning("metadata_repaired_from_mirror", copy=str(copy.path))
+                        return
+            raise
 
     def _restore_log(self, sources: list[tuple[DataDisk, Readable]]) -> bool:
         for disk, copy in sources:

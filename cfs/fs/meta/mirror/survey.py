@@ -33,6 +33,8 @@ from cfs.fs.meta.mirror.directory import DIRECTORY, OWN_FILES
 from cfs.fs.meta.mirror.ending import Empty, Locked, Readable, read_ending
 from cfs.fs.meta.mirror.history import History
 
+DEVICES_S = 10
+"""How often the drives under the disks are read again, as the operator may declare them."""
 REMEMBERED_COPIES = 1000
 """How many of the copies that it has written a run recognizes without reading them."""
 
@@ -94,6 +96,7 @@ class Survey:
         self._open_disk = open_disk
         self._listed: Collection[tuple[str, str]] = ()
         self._devices: dict[DataDisk, Device] = {}
+        self._devices_s, self._reads_devices = 0, False
         self._absent: dict[DataDisk, str] = {}
         self._searched: set[DataDisk] = set()
         self._written: dict[str, Copy] = {}
@@ -112,6 +115,10 @@ class Survey:
                 self.disks[disk_id, path] = self._open_disk(Path(path), disk_id)
         found: list[Found] = []
         self.notes = {}
+        now_s = self._copies.now_s()
+        self._reads_devices = abs(now_s - self._devices_s) >= DEVICES_S
+        if self._reads_devices:
+            self._devices_s = now_s
         filled = [copy for copy in self._copies.current if copy.is_filled]
         for name, disk in list(self.disks.items()):
             on_disk = self._search(disk, key, members)
@@ -226,7 +233,7 @@ class Survey:
 
     def _names(self, disk: DataDisk) -> list[str]:
         disk.require_mounted()
-        if disk not in self._devices or disk in self._absent:
+        if disk not in self._devices or disk in self._absent or self._reads_devices:
             self._devices[disk] = disk.directory.device()
         return disk.directory.names()
 

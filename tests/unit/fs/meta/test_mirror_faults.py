@@ -14,7 +14,7 @@ from cfs.core.mirror.lineage import Mark
 from cfs.core.mirror.machine import RENEW_S, RETRY_S, Device
 from cfs.fs.meta.log.wal import LogFailed, Wal
 from cfs.fs.meta.log.wal_format import Kind, Record
-from cfs.fs.meta.mirror import history, replay
+from cfs.fs.meta.mirror import history, keeper, replay
 from cfs.fs.meta.mirror.copy_format import HEADER_BYTES, discard
 from cfs.fs.meta.mirror.keeper import MustRestore
 from cfs.fs.meta.mirror.survey import MasterKey, Members
@@ -161,6 +161,14 @@ def test_copies_go_to_separate_drives_ssds_first_and_never_to_the_system_disk():
     machine.restart()
     machine.tend()
     assert machine.mirror.complete == [Path("/srv/c"), Path("/srv/d")]
+
+
+def test_copies_that_turn_out_to_share_a_drive_get_another():
+    machine = mirrored("abcd")
+    machine.disks["b"].hardware = machine.disks["a"].hardware
+    machine.now_s += RETRY_S
+    machine.tend()
+    assert machine.mirror.complete == [Path("/srv", name) for name in "abc"]
 
 
 def test_a_failed_disk_is_tried_again_after_a_pause():
@@ -934,6 +942,23 @@ def test_a_damaged_source_is_repaired_and_not_copied(damage, finder):
     assert oracle.on_system_disk(machine) == changes_of(machine)
     assert_whole(machine)
     assert machine.scrub() == []
+
+
+@pytest.mark.parametrize("size_max", [1 << 30, -1])
+def test_a_start_repairs_a_stale_record_of_a_small_state(size_max, monkeypatch):
+    monkeypatch.setattr(keeper, "VERIFIED_BYTES_MAX", size_max)
+    machine = mirrored()
+    machine.store.put(FIRST_KEY, b"an earlier value")
+    machine.restart()
+    assert (oracle.on_system_disk(machine) == changes_of(machine)) == (size_max > 0)
+
+
+def test_a_start_with_a_state_beyond_repair_leaves_the_copies_current():
+    machine = mirrored()
+    machine.store.put(SLOT + b"deleted", b"long ago")
+    with pytest.raises(Corrupt, match="do not match the stored digest"):
+        machine.restart()
+    assert_restores(machine)
 
 
 def test_a_repair_keeps_the_changes_that_are_made_meanwhile():
