@@ -74,7 +74,7 @@ def test_an_unsafe_layout_creates_nothing(run, tmp_path, disks, options, message
     for name in ("used", "mirror"):
         with closing(RealDirectory(tmp_path / name)) as disk:
             identity.identify(disk, name="", entropy=SystemEntropy(), **ids)
-    RealMirrorDirectory(tmp_path / "mirror").open("1-a.current", create=True).close()
+    RealMirrorDirectory(tmp_path / "mirror").open(f"1-{0:016}.current", create=True).close()
     with pytest.raises(CfsError, match=message):
         run(*disks, **options)
     assert list(units.BASE_DIRECTORY.iterdir()) == []
