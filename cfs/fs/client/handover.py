@@ -98,6 +98,8 @@ class ClientState(msgspec.Struct, frozen=True, array_like=True):
     """`QueueLog.pending`, as pairs; a handover leaves none."""
     closed_dirty: tuple[tuple[int, int], ...] = ()
     """`Ledger.closed_dirty` and `Ledger.lost_copies`, as (inode, program) pairs."""
+    reported_by_sync: tuple[int, ...] = ()
+    """The `losses` that a sync of the whole client has reported."""
 
 
 class Handover:
@@ -244,6 +246,7 @@ def with_ledger(state: ClientState, ledger: Ledger, *, has_writers: bool = True)
             for file in state.files
         ),
         losses=tuple(ledger.inodes),
+        reported_by_sync=tuple(ino for ino, is_new in ledger.inodes.items() if not is_new),
         unreported=tuple(ledger.unreported),
         blocked=tuple(ledger.blocked),
         due=tuple(ledger.due),
@@ -266,6 +269,7 @@ def fill_ledger(ledger: Ledger, state: ClientState) -> None:
         if file.fenced:
             ledger.fence(file.fh, state.barred.get(file.fh, ()))
     ledger.inodes, ledger.inode_count = dict.fromkeys(state.losses, True), len(state.losses)
+    ledger.inodes.update(dict.fromkeys(state.reported_by_sync, False))
     ledger.unreported = dict.fromkeys(state.unreported, EARLIER)
     ledger.blocked = dict.fromkeys(state.blocked, EARLIER)
     ledger.due = dict.fromkeys(state.due, EARLIER)

@@ -416,3 +416,17 @@ def test_a_successor_keeps_its_locks_whatever_another_client_holds(memory, rival
             assert await errors_of(taking) == [errno.EAGAIN]
 
     run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("is_reported", [False, True])
+def test_a_sync_reports_a_loss_once_across_a_remount(memory, is_reported) -> None:
+    async def scenario(world: World) -> None:
+        mount = Mount(world, memory)
+        files = await mount.start()
+        files.client.ownership.losses.note(1, FsError(errno.EIO))
+        if is_reported:
+            assert await errors_of(files.sync()) == [errno.EIO]
+        files = await mount.replace("remount")
+        assert await errors_of(files.sync(), files.sync()) == [0 if is_reported else errno.EIO, 0]
+
+    run(scenario)
