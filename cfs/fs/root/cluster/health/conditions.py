@@ -257,11 +257,11 @@ def lagging(name: str, heartbeat: Heartbeat, lag: Lag) -> tuple[Problem, ...]:
 
 
 def open_findings(
-    kv: Reader, known: Shortfalls, absent: Container[int], *, may_return: bool
+    kv: Reader, known: Shortfalls, absent: Container[int], *, waits: bool
 ) -> tuple[Problem, ...]:
     """Report the open findings, and what they mean if data is lost.
 
-    `absent` are the storage nodes that lack fragments anyway. `may_return` says that a missing node
+    `absent` are the storage nodes that lack fragments anyway. `waits` says that a missing node
     or disk may still have what is lost.
     """
     unresolved = [f for f in findings.read_findings(kv) if f.state == FindingState.OPEN]
@@ -272,7 +272,7 @@ def open_findings(
     if more := findings.overflow(kv):
         counts += f"; {more} more were not recorded"
     message = f"{len(open_kinds)} faults are open ({counts}): see cfs admin findings --files"
-    if findings.LOSS in open_kinds and may_return:
+    if findings.LOSS in open_kinds and waits:
         message = (
             f"{len(open_kinds)} faults are open ({counts}), and data is lost unless the missing "
             "disks or nodes return: bring them back before you delete any file or accept the loss; "

@@ -133,6 +133,11 @@ def _affected_disks(record: NodeRecord, stats: StoreStat) -> int:
     return max(lacking, noted, lacking + noted - 1) + is_partner_outdated + reverted
 
 
+def awaits(absent: Mapping[int, Absence]) -> bool:
+    """Return whether any missing node or disk may return."""
+    return any(absence.may_return for absence in absent.values())
+
+
 def lost_positions(absent: Mapping[int, Absence]) -> dict[int, int]:
     """Return the most fragments of a segment that each absent node may lack."""
     return {node_id: absence.fragments for node_id, absence in absent.items()}
