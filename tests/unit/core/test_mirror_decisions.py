@@ -307,3 +307,30 @@ def test_the_verdict_on_a_copy_under_another_key(generation, own, is_created_lat
 def test_a_lost_disk_is_the_only_doubt_about_a_copy_without_a_partner():
     doubts = proof.doubts(witness("a"), proof.Evidence([witness("a")], [], ["/b"]))
     assert list(doubts) == ["the lost disk /b may have had later changes"]
+
+
+@pytest.mark.parametrize(
+    ("drives", "holders", "effects"),
+    [
+        ("xyz", "ab", []),
+        ("xxz", "ab", [Fill(("c",))]),
+        ("syz", "ab", [Fill(("c",))]),
+        ("xxz", "abc", []),
+        ("xxx", "ab", []),
+    ],
+)
+def test_copies_that_turn_out_to_share_a_drive_count_once(drives, holders, effects):
+    disks = tuple(
+        Disk(
+            path,
+            Device(frozenset(drive), is_ssd=False, size_bytes=1 << 40),
+            is_listed=True,
+            is_usable=True,
+        )
+        for path, drive in zip("abc", drives, strict=True)
+    )
+    copies = tuple(Live(f"{d}/copy", d, 1, 0, is_complete=True, has_old_key=False) for d in holders)
+    now = Observed(
+        now_s=0, wanted=2, used_bytes=1, disks=disks, live=copies, stored=(), is_busy=False
+    )
+    assert Machine(frozenset("s"), is_rebuilt=False).step(now) == effects
