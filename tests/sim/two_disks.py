@@ -74,10 +74,11 @@ async def writes_wait_if_the_setting_says_so(scene: Scene) -> None:
     await scene.cluster.operate(commands.Set(name="copies_min", value=2))
     await write_mixed(scene, "before")
     async with trio.open_nursery() as nursery, unplugged(scene, 0):
+        nursery.start_soon(scene.write, "/waits")  # the client does not know of the failure yet
         await healing.reported(scene, "writes are blocked")
-        nursery.start_soon(scene.write, "/waits")
+        count = len(scene.entries())
         await trio.sleep(20)
-        assert "/waits" not in scene.files
+        assert ("/waits" in scene.files, len(scene.entries())) == (False, count)
     await is_mirrored(scene)
 
 

@@ -83,9 +83,15 @@ class Stack:
         is_leftover = data > 1 and index not in self.positions
         return not is_leftover and device_of(committer) in self.barred(index, data, places)
 
-    def require_devices(self, total: int, disks: Iterable[Committer]) -> None:
-        """Refuse a part of a new erasure-coded segment if the node cannot take all of its parts."""
-        if (needed := sum(position < total for position in self.positions)) > 1:
+    def require_devices(self, data: int, total: int, disks: Iterable[Committer]) -> None:
+        """Refuse a part of a new segment if the node cannot take all the parts that it must.
+
+        The writer tries again under a new id, so a part that was stored would be garbage.
+        """
+        needed = sum(position < total for position in self.positions)
+        if data == 1:  # the other members may take any of the copies
+            needed = min(len(self.positions), total - self._length + len(self.positions))
+        if needed > 1:
             count = len(devices_of(disk for disk in disks if not disk.draining))
             if 0 < count < needed:
                 raise _too_few(count)

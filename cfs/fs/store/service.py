@@ -370,9 +370,10 @@ class StorageService:
             raise Refused("only a storage node may replace a fragment")
         if not request.repair or request.epoch:
             self._check_placement(segment, request.epoch)
-        if request.epoch and request.data > 1:
-            total = request.data + request.parity
-            self._stack(segment).require_devices(total, self.disks_for(segment))
+        if request.epoch and not is_single(
+            self._cluster_map(), request, disks := self.disks_for(segment)
+        ):
+            self._stack(segment).require_devices(request.data, request.data + request.parity, disks)
         image = None
         if isinstance(payload, RecordImage):
             image, payload = payload, payload.payload
