@@ -13,7 +13,7 @@ All methods block, and one thread at a time calls them.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
@@ -148,6 +148,8 @@ class Mirror:
         """Whether a listed disk has not been searched for a newer copy since the start."""
         self.may_have_gone_back = False
         """Whether a lone node has started with an earlier state that its disks did not confirm."""
+        self._last_note: int | None = None
+        """The number of the notes which say that the mirror has ended in this run."""
         self._has_met_copy = False
         """Whether a disk has shown a copy of an earlier run, and so where that run has ended."""
         self._source_damage = ""
@@ -448,12 +450,31 @@ class Mirror:
         listed = {state.path: disk for disk, state in disks.items() if state.is_listed}
         for effect in self._machine.step(observed):
             self._apply(effect, live, listed, need)
-        for path, (disk, _) in self._survey.notes.items():
-            if not need.wanted or any(copy.disk is disk for copy in self._sound()):
-                _change(disk, partial(disk.directory.remove, path.name))
+        self._keep_notes(need, listed.values())
         if self._continue_after([copy.ending.run for _, copy in self._survey.readable()]):
             self._history.renumber(self._copies.run)
         self._save_history(need)
+
+    def _keep_notes(self, need: Need, disks: Iterable[DataDisk]) -> None:
+        """Remove needless notes, or leave some if the mirror ends while its disks are away."""
+        survey, history = self._survey, self._history
+        away = {disk.disk_id for disk in survey.disks.values() if survey.is_absent(disk)}
+        if need.wanted or len(away.intersection(history.holders)) < proof.QUORUM:
+            for path, (disk, _) in survey.notes.items():
+                if not need.wanted or any(copy.disk is disk for copy in self._sound()):
+                    _change(disk, partial(disk.directory.remove, path.name))
+        elif need.level >= levels.MIRROR_HOLDERS and not self._owner.parent:
+            told = {disk for disk, number in survey.notes.values() if number == self._last_note}
+            for disk in (
+                d for d in disks if d not in told and not d.error and d.disk_id not in away
+            ):
+                with suppress(OSError):  # the node must know its own note first
+                    self._last_note = self._last_note or history.add_move(self._copies.now_s())
+                    history.save(need.level)
+                    name = note_name(self._owner.node_id, self._last_note)
+                    _change(disk, partial(_create_empty, disk, name))
+                    for path in (p for p, (d, _) in survey.notes.items() if d is disk):
+                        _change(disk, partial(disk.directory.remove, path.name))
 
     def _mark_emptied(self) -> None:
         """Leave a lasting sign where copies have vanished, unless another has shown their end."""

@@ -658,6 +658,23 @@ def test_changes_do_not_wait_for_a_first_copy_or_for_disks_that_never_had_one():
     assert len(machine.mirror.complete) == 2
 
 
+def test_a_restore_learns_from_the_other_disks_that_the_mirror_was_turned_off():
+    machine = mirrored()
+    mount(machine, "ab", is_mounted=False)
+    machine.wanted = 0
+    for _ in range(2):
+        machine.restart()
+        machine.tend()
+        machine.work()
+    assert len(machine.disks["c"].names()) == 1
+    mount(machine, "ab")
+    with pytest.raises(Refused, match="has gone on with"):
+        machine.choose()
+    machine.tend()
+    machine.tend()
+    assert not any(disk.names() for disk in machine.disks.values())
+
+
 def test_changes_do_not_wait_on_a_node_with_a_peer():
     machine = mirrored()
     mount(machine, "abc", is_mounted=False)
