@@ -80,7 +80,7 @@ def test_a_mirror_begins_only_after_the_engines_last_write():
         write = store.begin("uri", records._encode(node.records[1]))
         keeper = MetaMirror.__new__(MetaMirror)
         keeper._process, keeper._turn = mock.MagicMock(**{"threads.run": tend}), trio.Lock()
-        keeper._need = lambda _host: Need(keeper._wanted(), levels.newest())
+        keeper._need = lambda _host: Need(keeper._wanted(), 0, levels.newest())
         keeper._wanted = lambda: 2
         host = mock.MagicMock(writer=node.log.writer)
         node.log.nursery.start_soon(keeper._run, mock.MagicMock(problems=lambda _: []), host)
