@@ -68,6 +68,8 @@ class Cause(msgspec.Struct, frozen=True):
     """A clause on what the cluster will do about it, for the lines of all the node's disks."""
     is_full: bool = False
     """Whether the node or disk only lacks space. All such problems of a node share a line."""
+    drive: bytes = b""
+    """Names the drive that the disk shares with others, if any. Its failed disks share a line."""
 
 
 class Effect(msgspec.Struct, frozen=True):

@@ -27,7 +27,7 @@ def lines(cluster_map: ClusterMap, problems: Sequence[Problem]) -> dict[str, str
     for group in _same_failures(cluster_map, causes):
         links = [cause for _, cause in group]
         outcomes = [effect.text for effect in effects if any(c.role == effect.role for c in links)]
-        if links[0].disk and links[0].role:
+        if links[0].disk and any(link.role for link in links):
             outcomes += [c.outlook for _, c in causes if c.node_id == links[0].node_id]
         replaced |= {problem: "" for problem, _ in group}
         replaced[group[0][0]] = _describe(cluster_map, group) + _meanwhile(outcomes)
@@ -42,7 +42,7 @@ def lines(cluster_map: ClusterMap, problems: Sequence[Problem]) -> dict[str, str
 def _same_failures(
     cluster_map: ClusterMap, causes: Sequence[tuple[Problem, Cause]]
 ) -> Iterator[list[tuple[Problem, Cause]]]:
-    """Group the causes by disk, a lack of space by node, and the nodes that are down by machine.
+    """Group the causes by drive, a lack of space by node, and nodes that are down by machine.
 
     The problems about a node's disks as a whole are left out if one of those disks is named.
     A missing disk also explains the node's lost fragments.
@@ -55,7 +55,7 @@ def _same_failures(
         if cause.is_full:
             key = cause.node_id
         elif cause.disk:
-            key = cause.node_id, cause.disk
+            key = cause.node_id, cause.drive or cause.disk
         elif cause.node_id in (named | lacking if problem.kind == kinds.FRAGMENTS_LOST else named):
             continue
         elif problem.kind == kinds.NODE_DOWN and (node := cluster_map.node(cause.node_id)):
@@ -71,7 +71,9 @@ def _describe(cluster_map: ClusterMap, group: Sequence[tuple[Problem, Cause]]) -
         count = len({cause.disk for _, cause in group if cause.disk})
         return f"{worst}; that node is short of space on {count} disks" if count > 1 else str(worst)
     if len(group) == 1 or group[0][1].disk:
-        return str(group[-1][0])  # a disk's last warning is about its present state
+        problem, cause = group[-1]  # a disk's last warning is about its present state
+        others = ", ".join(sorted({other.disk for _, other in group} - {cause.disk}))
+        return f"{problem}; also out of use on that drive: {others}" if others else str(problem)
     nodes: list[Node] = [n for _, cause in group if (n := cluster_map.node(cause.node_id))]
     names = " and ".join(f"{node.role} node {node.name}" for node in nodes)
     return f"{names} on {nodes[0].host} are down: start that machine or replace it"

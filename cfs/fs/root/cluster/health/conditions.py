@@ -656,7 +656,9 @@ def complaints(
             is_trouble = code.kind != WarningKind.REBUILT
             if code.disk not in in_use:
                 is_needed = record is None or _may_be_lacking(record, stat, code.disk_id)
-                link = Cause(Role.STORAGE if is_needed else None, node.node_id, code.disk)
+                drive = next((min(g) for g in stat.disk_groups if code.disk_id in g), b"")
+                role = Role.STORAGE if is_needed else None
+                link = Cause(role, node.node_id, code.disk, drive=drive)
                 is_trouble = bool(is_missed)
             elif code.kind == WarningKind.FULL:
                 link = Cause(None, node.node_id, code.disk, is_full=True)

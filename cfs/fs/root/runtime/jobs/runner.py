@@ -35,6 +35,8 @@ RETRY_S_MIN = 0.5
 RETRY_S_MAX = 30.0
 SPEED_S = 5.0
 """Seconds over which a background job's displayed speed is averaged."""
+STALLED_S = 15.0
+"""The time without progress after which a job has no speed, and so no time left."""
 
 
 class _Running:
@@ -51,7 +53,8 @@ class _Running:
         self.cursor = record.cursor
         """The latest cursor that fits into the job's record."""
         self.speed = 0.0
-        self._measured = trio.current_time(), record.done
+        self._advanced_at = trio.current_time()
+        self._measured = self._advanced_at, record.done
 
     def progress_fields(self) -> tuple[Any, ...]:
         c = self.context
@@ -65,6 +68,10 @@ class _Running:
             latest = max(0, self.context.done - done) / (now - then)
             self.speed = latest if not self.speed else self.speed + (latest - self.speed) * weight
             self._measured = now, self.context.done
+            if latest:
+                self._advanced_at = now
+            elif now - self._advanced_at >= STALLED_S:
+                self.speed = 0.0
 
 
 class Jobs:

@@ -237,3 +237,20 @@ async def test_an_effect_without_its_cause_keeps_its_line(stage):
     down, unfilled = status.causes[:2]
     assert down.endswith("replace it; meanwhile the metadata cannot survive another failure")
     assert "the profile 2+1 needs 3" in unfilled
+
+
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_the_failed_disks_of_one_drive_share_a_line(tmp_path, is_shared):
+    async def scenario(stage):
+        fail(stage, 1, 2)
+        store = stage.nodes["s1"].store
+        codes = (WarningCode(c.disk, disk_id=c.disk.encode()) for c in store["warning_codes"])
+        store["warning_codes"] = tuple(codes)
+        store["disk_groups"] = ((b"/s1/1", b"/s1/2" if is_shared else b"/s1/3"),)
+        lines = [line for line in (await status_of(stage)).causes if "accepts no changes" in line]
+        assert len(lines) == (1 if is_shared else 2)
+        assert (
+            f"{FAILED.format(2)}; also out of use on that drive: /s1/1" in lines[0]
+        ) == is_shared
+
+    staged(machines=((100,) * 5,))(scenario)(tmp_path)
