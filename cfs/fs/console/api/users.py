@@ -273,4 +273,6 @@ def _attachment(request: Attachment, *, attached: bool) -> admin.S3PolicyAttach:
 async def _change(call: Call, command: admin.Request[admin.S3Change]) -> admin.Done:
     if (await call.command(command)).affected:
         await propagate(call)
+    else:
+        await call.cluster.s3.access(age_s=0)  # so that the next view knows a new user's name
     return admin.Done()
