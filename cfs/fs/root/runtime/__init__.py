@@ -12,6 +12,7 @@ vault        wraps and unwraps secrets with the master key
 all_shards   calls all shards concurrently
 object_feed  subscribes trees to object events, and reads these from all shards
 paths        converts between paths and inode numbers
+session_skip  skips the session numbers of a lost history
 sweep        finds segments that no shard references
 session_skip skips the session numbers that a lost history may have issued
 ports        the interfaces that the control plane needs from the Raft host
