@@ -49,6 +49,7 @@ TABLE = {
     11: "fewer commits for synced changes and for files that pass between clients",
     12: "the protections for one machine and slow links in docs/upgrade-reference.md",
     13: "S3 users, groups and policies, and more in docs/upgrade-reference.md",
+    14: "the protections against stale state in docs/upgrade-reference.md",
 }
 LOST_PATHS = 13
 """From this level, a mount's recovery log has the handles whose parent has lost its rename."""

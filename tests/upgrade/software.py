@@ -31,6 +31,7 @@ PREVIOUS = {
     10: "76352f68",
     11: "3d61758f",
     12: "07acd77d",
+    13: "ef4daf78",
 }
 """The last commit at each later feature level, beside whose nodes this version must run."""
 RELEASED = 11
