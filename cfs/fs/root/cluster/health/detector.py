@@ -85,6 +85,8 @@ class Detector:
         self._polled_at = 0.0
         self._missing: dict[int, float] = {}
         self.beats: dict[int, Beat] = {}
+        self.active_disks: dict[int, set[bytes]] = {}
+        """The disks of each node that took new data in any heartbeat. The reader empties it."""
         self.progress = Progress()
         self.in_maintenance: frozenset[int] = frozenset()
         """The nodes whose absence is planned: neither rebuilt, nor a sign of a network fault."""
@@ -144,10 +146,15 @@ class Detector:
         self._since = self._polled_at = now
         self._missing.clear()
         self.beats.clear()
+        self.active_disks.clear()
         self.progress.clear()
 
     def beat(self, now: float, heartbeat: Heartbeat) -> None:
         """Record a heartbeat."""
+        if heartbeat.store is not None:
+            self.active_disks.setdefault(heartbeat.node_id, set()).update(
+                d.disk_id for d in heartbeat.store.disks if d.usable and not (d.hung or d.draining)
+            )
         self.beats[heartbeat.node_id] = Beat(at=now, heartbeat=heartbeat)
         self.progress.note(now, heartbeat.groups)
 

@@ -154,6 +154,7 @@ class RepairScheduler:
         """Mark the data for re-encoding after a member was offline or lacked disks.
 
         Clients may have replicated data until the end, when an earlier job had already passed.
+        Under a profile such as 1+1, that is the regular form.
         """
         if any(
             r.node.state in (NodeState.DOWN, NodeState.OUT) or self._lacks_disks(r)
@@ -163,7 +164,9 @@ class RepairScheduler:
             self._was_impaired = True
         elif self._was_impaired:
             is_due = self._replica.degraded() and not self._jobs.active("reencode")
-            if not is_due and self._replica.require().level >= levels.SLOW_DISKS:
+            cluster = self._replica.cluster()
+            is_coded = any(each.profile.data > 1 for each in classes.all_classes(cluster))
+            if is_coded and not is_due and self._replica.require().level >= levels.SLOW_DISKS:
                 await self._replica.propose(commands.MarkDegraded())
             self._was_impaired = False
 
@@ -218,10 +221,10 @@ class RepairScheduler:
     async def _check_disks(self, record: NodeRecord) -> None:
         """Track a storage node's disks, and start a repair if it has lost data.
 
-        New disks are recorded, also while others are missing, because they take data at once. The
-        exception is a disk during its drain, which ends by removing the record. A missing disk is
-        repaired after the grace period. One that returns later may have fragments of groups that
-        have left the node.
+        New disks are recorded, also while others are missing or if they have failed already,
+        because they take data at once. The exception is a disk during its drain, which ends by
+        removing the record. A missing disk is repaired after the grace period. One that returns
+        later may have fragments of groups that have left the node.
         """
         node = record.node
         now = trio.current_time()
@@ -232,6 +235,17 @@ class RepairScheduler:
         struck = {d.disk_id for d in stats.disks if d.draining}.difference(record.disks)
         disks = tuple(disk for disk in stats.usable_disks if disk not in struck)
         self._disks[node.node_id] = disks
+        active = self._detector.active_disks.pop(node.node_id, set())
+        if failed := sorted(active.difference(record.disks, disks, struck)):
+            await self._replica.propose(
+                commands.SetDisks(
+                    node_id=node.node_id,
+                    disks=(*record.disks, *failed),
+                    mended_ms=record.mended_ms,
+                    added=record.added_disks,
+                )
+            )
+            return
         if all(d in disks for d in record.disks):
             self._missing.pop(node.node_id, None)
             if len(disks) > record.disk_count:
