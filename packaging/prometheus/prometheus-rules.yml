@@ -125,6 +125,13 @@ groups:
         annotations:
           summary: "Metadata cannot survive another metadata node failure"
           description: "start the missing metadata nodes; cfs status shows the details"
+      - alert: CfsMirrorMissing
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="mirror_missing"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="mirror_missing"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "A lone metadata node has no mirror, so the loss of its disk would lose metadata"
+          description: "free space on the data disks, mount them, or add one; cfs status shows the details"
       - alert: CfsRepairHeld
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="repair_held"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="repair_held"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1m

@@ -20,7 +20,7 @@ from cfs.fs.store import engine, opener, stats
 TOP = Path(__file__).parents[2]
 PAGE = TOP / "docs/troubleshooting.md"
 PARTS = (
-    conditions._empty_nodes,
+    conditions.empty_nodes,
     conditions._refused,
     relinker._unfinished,
     stats,

@@ -36,7 +36,8 @@ def of_data(status: Status, nodes: int | None, fragments: int | None) -> str:
     disks = _disks(status, nodes if fragments is None else max(0, fragments))
     if not disks:
         return f"{_count(nodes, unit)}, but no disk" if nodes else f"no {unit} or disk"
-    return f"{_count(nodes, unit)}, {'or' if nodes else 'but'} any {_count(disks, 'disk')}"
+    kind = "data disk" if _mirror_copies(status) == 0 else "disk"
+    return f"{_count(nodes, unit)}, {'or' if nodes else 'but'} any {_count(disks, kind)}"
 
 
 def disks_survived(status: Status) -> int | None:
@@ -61,11 +62,16 @@ def shared_devices(status: Status) -> str:
 
 def _lone_metadata(status: Status) -> str:
     """Describe the copies of metadata that has a single replica."""
+    if copies := _mirror_copies(status):
+        return f"the metadata is mirrored on {_count(copies, 'data disk')}"
+    return "the metadata is on one disk only" if copies == 0 and status.disks_survive else ""
+
+
+def _mirror_copies(status: Status) -> int | None:
+    """Return the fewest copies of any group with a single replica; None if none is known."""
     alone = {group.voters[0] for group in status.map.groups if len(group.voters) == 1}
     beats = [node.heartbeat for node in status.nodes if node.node_id in alone and node.heartbeat]
-    if copies := min((beat.counters.get("mirror_copies", 0) for beat in beats), default=0):
-        return f"the metadata is mirrored on {_count(copies, 'data disk')}"
-    return "the metadata is on one disk only" if beats and status.disks_survive else ""
+    return min((beat.counters.get("mirror_copies", 0) for beat in beats), default=None)
 
 
 def _disks(status: Status, fragments: int) -> int:

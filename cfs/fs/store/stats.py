@@ -20,7 +20,10 @@ def stat_of(
     full = True
     for committer in committers:
         disk = committer.disk
-        kinds = {disk.warnings.get("rebuilt"): WarningKind.REBUILT}
+        kinds = {
+            disk.warnings.get("rebuilt"): WarningKind.REBUILT,
+            disk.warnings.get("index"): WarningKind.FULL,
+        }
         warnings += [
             (text, WarningCode(disk.name, kinds.get(text, WarningKind.FAULT), disk.disk_id))
             for text in disk.current_warnings()

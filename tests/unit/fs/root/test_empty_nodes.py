@@ -18,5 +18,5 @@ def test_a_node_is_not_empty_until_its_last_move_has_ended(state, moves, count):
         for n, s in ((1, state), (2, NodeState.IN))
     ]
     cluster_map = SimpleNamespace(nodes=nodes, placement=((2,),), moves=moves)
-    lines = conditions._empty_nodes(cluster_map, (), {})
+    lines = conditions.empty_nodes(cluster_map, (), {})
     assert sum("cfs node remove" in str(line) for line in lines) == count

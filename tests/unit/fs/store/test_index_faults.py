@@ -14,11 +14,16 @@ from pathlib import Path
 
 import pytest
 
+from cfs.core import levels
+from cfs.core.api.store import WarningKind
 from cfs.core.errors import CfsError, NoSpace, NotFound, Unavailable
 from cfs.fs.disk import whole
 from cfs.fs.kv import lmdb_store, sqlite_store
 from cfs.fs.store import engine, index, open_files, presence, tidying
+from cfs.fs.store.committer import Committer
 from cfs.fs.store.engine import Disk
+from cfs.fs.store.stats import stat_of
+from tests.unit.fs.root.fakes import InlineThreads
 
 from .rig import delete, listing, make_put, read, segment_of, store
 from .test_large_disks import noise, open_real
@@ -223,3 +228,16 @@ def test_threads_read_write_and_tidy_while_the_index_is_converted(tmp_path, monk
     with closing(opened(tmp_path)) as disk:
         assert {number for number, _ in listing(disk)} == kept
         assert not disk.current_warnings()
+
+
+def test_an_index_without_space_counts_as_a_full_disk(tmp_path, monkeypatch):
+    def refuse(*_arguments, **_options):
+        raise NoSpace("no free space on the disk")
+
+    with closing(opened(tmp_path, levels.newest())) as disk:
+        write(disk, set(), range(3))
+        with monkeypatch.context() as patch:
+            patch.setattr(sqlite_store.SqliteStore, "write", refuse)
+            disk.checkpoint()
+        codes = stat_of([Committer(disk, InlineThreads())], ()).warning_codes
+        assert [code.kind for code in codes] == [WarningKind.FULL]

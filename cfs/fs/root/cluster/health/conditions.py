@@ -379,6 +379,28 @@ def worker_failures(
     return tuple(result)
 
 
+def failing_mirrors(
+    cluster_map: ClusterMap, nodes: Iterable[NodeStatus], workers: Iterable[WorkerStatus]
+) -> list[WorkerStatus]:
+    """Return the workers that keep failing to make the first copy of a group's only replica."""
+    alone = {group.voters[0] for group in cluster_map.groups if len(group.voters) == 1}
+    bare = {
+        node.name
+        for node in nodes
+        if node.node_id in alone and node.heartbeat
+        if not node.heartbeat.counters.get("mirror_copies")
+    }
+    return [w for w in workers if w.name == "mirror" and w.failing_s and w.node in bare]
+
+
+def missing_mirror(failing: Sequence[WorkerStatus]) -> tuple[Problem, ...]:
+    """Report the result of `failing_mirrors` once, as a node's processes share their disks."""
+    return tuple(
+        Problem(kinds.MIRROR_MISSING, f"metadata node {w.node}: {w.last_error}")
+        for w in failing[:1]
+    )
+
+
 def failing_workers(workers: Iterable[WorkerStatus]) -> tuple[Problem, ...]:
     """Report the workers that have failed for `FAILING_S`, once for all nodes where they do."""
     by_name: dict[str, list[WorkerStatus]] = {}
@@ -461,14 +483,7 @@ def reencoding_pending(cluster_map: ClusterMap) -> Problem:
     )
 
 
-def notices(
-    cluster_map: ClusterMap, nodes: Sequence[NodeStatus], outgrown: Mapping[tuple[str, str], str]
-) -> tuple[Problem, ...]:
-    """Report limits of the cluster's layout, which do not lower its health."""
-    return _few_metas(cluster_map, nodes) + _empty_nodes(cluster_map, nodes, outgrown)
-
-
-def _empty_nodes(
+def empty_nodes(
     cluster_map: ClusterMap, nodes: Iterable[NodeStatus], outgrown: Mapping[tuple[str, str], str]
 ) -> tuple[Problem, ...]:
     """Report storage nodes without placement groups: new, drained or lost nodes."""
@@ -508,12 +523,14 @@ def _empty_nodes(
     return tuple(result)
 
 
-def _few_metas(cluster_map: ClusterMap, nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
-    """Report too few metadata nodes, unless the cluster is one machine that mirrors its own."""
+def few_metas(
+    cluster_map: ClusterMap, nodes: Iterable[NodeStatus], *, is_mirror_failing: bool
+) -> tuple[Problem, ...]:
+    """Report too few metadata nodes, unless the cluster is one machine that needs only a mirror."""
     metas = sum(n.is_meta_node and n.state != NodeState.OUT for n in cluster_map.nodes)
     machines = len({n.domain for n in cluster_map.nodes if n.role == Role.STORAGE})
     is_mirrored = any(n.heartbeat and n.heartbeat.counters.get("mirror_copies") for n in nodes)
-    if metas >= REPLICAS or (metas == machines == 1 and is_mirrored):
+    if metas >= REPLICAS or (metas == machines == 1 and (is_mirrored or is_mirror_failing)):
         return ()
     message = (
         f"the cluster has only {metas} of the 3 metadata nodes needed to survive the loss of a "

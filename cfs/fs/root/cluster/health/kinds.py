@@ -97,6 +97,15 @@ METADATA_BARE = Kind(
     shown_to_clients=True,
     shown_to_viewers=True,
 )
+MIRROR_MISSING = Kind(
+    name="mirror_missing",
+    severity=CRITICAL,
+    after_s=5 * MINUTE_S,
+    fact="a lone metadata node has no mirror, so the loss of its disk would lose metadata",
+    action="free space on the data disks, mount them, or add one",
+    shown_to_viewers=True,
+    allows_upgrade=True,
+)
 REPAIR_HELD = Kind(
     name="repair_held",
     severity=CRITICAL,

@@ -152,6 +152,8 @@ class StatusBuilder:
             cluster_map, absent, known, margins.fragments
         )
         troubles += survival.quorum_at_risk(cluster_map, nodes)
+        mirrors = conditions.failing_mirrors(cluster_map, nodes, workers)
+        troubles += conditions.missing_mirror(mirrors)
         troubles += conditions.unreachable(nodes, unreached) + self._lagging(nodes)
         troubles += conditions.open_findings(state, known, absent, waits=survival.awaits(absent))
         troubles += (*rebuilds.troubles(self._detector.in_maintenance), *shared.troubles())
@@ -167,14 +169,16 @@ class StatusBuilder:
         if cluster_map.classes:
             classes = storage_classes.describe(cluster_map, space, survives, disks)
             troubles += tuple(storage_classes.troubles(supply, space))
-        notes = self._version_and_time_notes(cluster_map, nodes)
-        notes += conditions.unapplied_keys(nodes)
+        notes = conditions.few_metas(cluster_map, nodes, is_mirror_failing=bool(mirrors))
+        notes += conditions.empty_nodes(cluster_map, nodes, self._outgrown)
+        notes += self._version_and_time_notes(cluster_map, nodes) + conditions.unapplied_keys(nodes)
         replication = self.replication()
         troubles += replication_lag.troubles(replication)
         notes += replication_lag.notes(replication, settings.site_period_s)
         notes += conditions.checksum_errors(nodes) + conditions.watermarks(nodes, settings)
         notes += (*retired_disks, *shared.notes(), *rebuilds.notes(), *layout.notes(supply))
-        notes += conditions.stopped_jobs(jobs) + conditions.failing_workers(workers)
+        notes += conditions.stopped_jobs(jobs)
+        notes += conditions.failing_workers(w for w in workers if w not in mirrors)
         notes += conditions.client_losses(totals.losses for totals in self._totals.values())
         notes += tuple(self._notes())
         if self._replica.degraded():
@@ -242,8 +246,7 @@ class StatusBuilder:
     def _version_and_time_notes(
         self, cluster_map: ClusterMap, nodes: tuple[NodeStatus, ...]
     ) -> tuple[Problem, ...]:
-        notes = conditions.notices(cluster_map, nodes, self._outgrown) + conditions.versions(nodes)
-        notes += skews(nodes)
+        notes = conditions.versions(nodes) + skews(nodes)
         newest_ms = max((totals.newest_ms for totals in self._totals.values()), default=0)
         notes += future_time(
             "the newest change or trash entry", newest_ms, self._replica.latest_ms()

@@ -4,9 +4,11 @@ from contextlib import nullcontext
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from cfs.core.api.scrub import Finding
 from cfs.core.api.store import ScrubStat
+from cfs.core.api.workers import WorkerStatus
 from cfs.core.errors import Refused
 from cfs.core.place import stacking
 from cfs.core.root import commands, findings
@@ -277,6 +279,27 @@ async def test_the_data_of_an_outage_is_encoded_again(stage):
     yield "it is re-encoded once"
 
 
+@staged(machines=((100, 100),), profile=(1, 1))
+async def test_the_outage_of_a_mirrored_disk_leaves_nothing_to_encode(stage):
+    await stage.until(("profile_unfinished",), ())
+    unmounted = stage.nodes["s1"].disks.pop()
+    await stage.until(("disk_missing",), ("disk_missing",))
+    stage.nodes["s1"].disks.append(unmounted)
+    for _ in range(20):
+        await trio.sleep(0.5)
+        assert "profile_unfinished" not in await stage.lines()
+
+
+@promise("disk_missing", machines=((100, 100, 100),))
+async def test_a_disk_that_fails_in_its_first_moment_is_missed(stage):
+    await stage.admin("set", name="grace_s", value=10)
+    detector, node = stage.server.status._detector, stage.nodes["s1"]
+    beat = detector.beats[node.node_id].heartbeat
+    for disks in ((*node.disks, disk("/s1/new")), tuple(node.disks)):
+        detector.beat(trio.current_time(), replace(beat, store=replace(beat.store, disks=disks)))
+    yield "lacks 1 of 4 disks"
+
+
 @promise("profile_unfilled", machines=THREE, profile=(4, 2))
 async def test_a_profile_is_spread_over_new_disks(stage):
     for name in ("s1", "s2", "s3"):
@@ -439,7 +462,26 @@ async def test_the_status_says_whether_lone_metadata_survives_its_disk(stage):
     for copies, remark in ((0, "is on one disk only"), (2, "is mirrored on 2 data disks")):
         stage.nodes["m1"].beat = {"counters": {"mirror_copies": copies}}
         await trio.sleep(1.5)
-        assert tolerance.remarks(await stage.server.status.build()) == [f"the metadata {remark}"]
+        status = await stage.server.status.build()
+        assert tolerance.remarks(status) == [f"the metadata {remark}"]
+        assert f"any 1 {'disk' if copies else 'data disk'}," in tolerance.describe(status)
         assert ("metas_few" in await stage.lines()) == (not copies)
     await stage.add("s2", 100)
     assert "metas_few" in await stage.lines()
+
+
+@promise("mirror_missing", machines=((100,) * 3,), metas=1)
+async def test_a_mirror_without_a_copy_gets_a_disk(stage):
+    error = "no data disk can hold its mirror: free space"
+    failing = WorkerStatus(name="mirror", node="m1", state="", last_error=error, failing_s=90)
+    stage.server.status._workers = lambda: [failing]
+    await stage.until(("profile_unfinished",), ())
+    stage.nodes["m1"].beat = {"counters": {"mirror_copies": 0}}
+    await trio.sleep(1.5)
+    status = await stage.server.status.build()
+    assert (status.health, status.problem_kinds) == ("degraded", ("mirror_missing",))
+    yield "free space"
+    stage.nodes["m1"].beat = {"counters": {"mirror_copies": 1}}
+    await trio.sleep(1.5)
+    status = await stage.server.status.build()
+    assert (status.health, status.problem_kinds) == ("ok", ("worker_failing",))
