@@ -51,6 +51,10 @@ TABLE = {
     13: "S3 users, groups and policies, and more in docs/upgrade-reference.md",
     14: "the protections against stale state in docs/upgrade-reference.md",
 }
+UPLOAD_REPORTS = 14
+"""From this level, a client reports its uploads, and loses a recalled file that it cannot store."""
+SILENT_WRITERS = 14
+"""From this level, an S3 listing shows the stored state of what a silent client is changing."""
 LOST_PATHS = 13
 """From this level, a mount's recovery log has the handles whose parent has lost its rename."""
 EXACT_HISTORIES = 13

@@ -21,6 +21,7 @@ import trio
 from cfs.core.api.quota import TREE
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
+from cfs.fs.meta.leases.recalls import RECALL_S_MAX
 from tests.sim import stage
 from tests.sim.command import run_all
 from tests.sim.run import Options
@@ -192,6 +193,50 @@ async def one_request_takes_two_minutes(scene: Scene) -> None:
     await _move_in_time(scene, 70)
 
 
+async def a_large_upload_outlasts_the_grace_period(scene: Scene) -> None:
+    """The link was fast when it was measured, and a minute passes without a commit."""
+    await scene.prepare(math.inf)
+    await scene.write(scene.laptop, "/other/first", 4 << 20)
+    await scene.laptop.sync()
+    scene.limit(MBIT / 2)
+    await scene.write(scene.laptop, "/scans/video", 3 << 20)
+    began = trio.current_time()
+    assert (await scene.office.walk("/scans/video")).size == 3 << 20, "its lease was revoked"
+    assert trio.current_time() - began > 2 * RECALL_S_MAX
+    await scene.check()
+
+
+async def the_storage_nodes_are_out_of_reach(scene: Scene) -> None:
+    """The laptop renews, and stores small files. It loses a large one's lease only to a waiter."""
+    await scene.prepare(math.inf)
+    links = [(scene.laptop.machine.name, node.name) for node in scene.cluster.storages()]
+    for link in links:
+        scene.cluster.network.block(*link)
+    for name in "read", "wanted briefly":
+        await scene.write(scene.laptop, f"/scans/{name}", 200_000)
+    file = scene.laptop.client.inodes.file((await scene.laptop.walk("/scans/wanted briefly")).ino)
+
+    async def keep_storing() -> None:
+        for number in range(40):
+            await scene.write(scene.laptop, f"/other/{number}", 100)
+            await trio.sleep(2)
+
+    storing = scene.begin(keep_storing())
+    await trio.sleep(1)
+    with trio.move_on_after(3):
+        await scene.office.getattr(file.ino)
+    began = trio.current_time()
+    with trio.move_on_after(RECALL_S_MAX + 10) as scope:
+        await scene.office.walk("/scans/read")
+    assert not scope.cancelled_caught, "the laptop keeps a file that it cannot store"
+    assert trio.current_time() - began >= RECALL_S_MAX
+    assert await storing.outcome() == "ok"
+    assert not file.suspect, "a lease was revoked although no client waited for it"
+    for link in links:
+        scene.cluster.network.unblock(*link)
+    await scene.check()
+
+
 async def the_laptop_returns_to_a_changed_directory(scene: Scene) -> None:
     """It has lost its delegation, and the shard has had another leader since."""
     await scene.prepare(MBIT)
@@ -308,6 +353,8 @@ SCRIPTS = (
     the_link_slows_down_under_a_full_queue,
     a_throttled_link_sends_everything_once,
     one_request_takes_two_minutes,
+    a_large_upload_outlasts_the_grace_period,
+    the_storage_nodes_are_out_of_reach,
     the_laptop_returns_to_a_changed_directory,
     a_dead_reader_keeps_quota,
 )

@@ -118,6 +118,8 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     A leader keeps them if the client falls silent.
     """
+    uploads: dict[str, bool] = {}
+    """The storage classes to which the client is sending data, and whether that advances."""
 
 
 class RenewReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -374,6 +374,10 @@ class Client:
         found = tuple(islice(inos, UNPINNED_MAX + 1))
         return found if len(found) <= UNPINNED_MAX else None
 
+    def upload_report(self) -> dict[str, bool]:
+        """Return the storage classes that have data to be stored, and whether that advances."""
+        return self.uploads.progress() if self.router.level() >= levels.UPLOAD_REPORTS else {}
+
     async def woke_up(self) -> None:
         """Distrust all caches after a suspend, which the kernel has not counted against its own."""
         await self.kernel.drop_attributes(self.session.distrust())

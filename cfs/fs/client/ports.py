@@ -72,6 +72,10 @@ class Uploads(Protocol):
         """Return the size of all chunks stored so far, after deduplication and compression."""
         ...
 
+    def progress(self) -> dict[str, bool]:
+        """Return the storage classes that have data to be stored, and whether that advances."""
+        ...
+
     def spare(self, nodes: Iterable[int]) -> None:
         """Avoid writing to these nodes unless there is no alternative."""
         ...
@@ -154,6 +158,10 @@ class Holder(MutationObserver, Protocol):
 
     def unpinned(self) -> tuple[int, ...] | None:
         """Return `meta.Renew.unpinned`."""
+        ...
+
+    def upload_report(self) -> dict[str, bool]:
+        """Return `meta.Renew.uploads`."""
         ...
 
     def expired(self, shard: int) -> None:

@@ -14,6 +14,7 @@ With enough live domains but too few with free space it raises NoSpace immediate
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
@@ -64,6 +65,11 @@ TRIALS = 32
 """Number of data segment ids tried to find a placement group whose members are all live."""
 PUT_RETRY_S = 0.1
 """Delay before the single retry on an unavailable node, which may have been briefly busy."""
+FAILING_S = 15.0
+"""How long a storage class counts as failing after an attempt; longer than the next one's timeout.
+
+A transfer times out only for lack of progress, so an attempt that lasts longer is advancing.
+"""
 LOG_INTERVAL_S = 60.0
 """Interval between log warnings that writes are waiting for storage nodes."""
 _FINAL = (Refused, Malformed, FsError)
@@ -126,6 +132,10 @@ class Sender:
         self._sequences: dict[int, int] = {}
         """The last sequence number used, by its bits for the storage class and the volume."""
         self._next_log_at = 0.0
+        self._sending: Counter[str] = Counter()
+        """The number of segments in flight, by storage class."""
+        self._failed_at: dict[str, float] = {}
+        """When the last attempt for a storage class failed, unless one has succeeded since."""
         self.counters = SendCounters()
         self.waits = Waits()
         self.native: NativeWriter | None = None
@@ -138,8 +148,23 @@ class Sender:
 
         Raises NoSpace, EDQUOT. A cancelled send leaves fragments that nothing refers to.
         """
-        with self.waits.waiting():
-            return await self._send(chunks, storage_class, repair=repair)
+        self._sending[storage_class] += 1
+        try:
+            with self.waits.waiting():
+                refs = await self._send(chunks, storage_class, repair=repair)
+        except NoSpace:
+            self._failed_at[storage_class] = trio.current_time()
+            raise
+        finally:
+            self._sending[storage_class] -= 1
+        self._failed_at.pop(storage_class, None)
+        return refs
+
+    def progress(self) -> dict[str, bool]:
+        """Return the storage classes that have data to be stored, and whether that advances."""
+        horizon = trio.current_time() - FAILING_S
+        failing = (name for name, at in self._failed_at.items() if at > horizon)
+        return dict.fromkeys(+self._sending, True) | dict.fromkeys(failing, False)
 
     async def _send(
         self, chunks: Sequence[EncryptedChunk], storage_class: str, *, repair: bool
@@ -152,6 +177,7 @@ class Sender:
         while True:
             plan = self.plan(length, storage_class, volume_of_key(chunks[0].key_version))
             if plan is None:
+                self._failed_at[storage_class] = trio.current_time()
                 if delay_s == _RETRY_S_MAX:
                     self._log_waiting(storage_class)
                 await self.refresh_quietly()
@@ -173,6 +199,7 @@ class Sender:
                 encodings[plan.profile] = encoded
             if await self._store(plan, puts, encoded):
                 break
+            self._failed_at[storage_class] = trio.current_time()
         self.counters.segments += 1
         self.counters.sealed_bytes += blob_bytes
         self.counters.replicated += plan.profile.data == 1

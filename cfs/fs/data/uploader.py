@@ -102,6 +102,10 @@ class Uploader:
         """Return the size of all chunks stored so far, after deduplication and compression."""
         return self._engine.sent_bytes
 
+    def progress(self) -> dict[str, bool]:
+        """Return the storage classes that have data to be stored, and whether that advances."""
+        return self.sender.progress()
+
     def has_key(self, volume: int) -> bool:
         """Return whether data of a volume can be encrypted."""
         return self.cipher is not None and self.cipher.encrypts_for(volume)

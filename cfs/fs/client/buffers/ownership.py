@@ -238,8 +238,11 @@ class Ownership:
         """Send one `Acquire`, and call `adopt` with each granted inode and its request token.
 
         A suspect file goes to `granted` instead. Nothing is sent while a release keeps the grant
-        out.
+        out, or for a file whose flush has outlived its lease: the shard would accept its commit.
         """
+        if self._is_flushing_unleased(inode.ino):
+            return
+        more = tuple(ino for ino in more if not self._is_flushing_unleased(ino))
         if (file := inode.file) is not None:
             await _await_abandoned_changes(file, deadline)
             self.legacy.count_abandoned(file)
@@ -264,6 +267,10 @@ class Ownership:
                     take(attr)
                 await leases.wait_for_recall(ino, token)
                 take(result.attrs[0])
+
+    def _is_flushing_unleased(self, ino: int) -> bool:
+        file = self.inodes.file(ino)
+        return file is not None and file.flushing is not None and file.suspect
 
     async def revalidate(self, file: File, deadline: float) -> None:
         """Wait until the file's dirty data is covered by a valid lease or is discarded."""

@@ -670,6 +670,7 @@ class Session:
             losses=self._holder.loss_report(),
             generation=self.drops.generation,
             unpinned=self._holder.unpinned() if self.level() >= levels.SILENT_SESSIONS else None,
+            uploads=self._holder.upload_report(),
         )
         sent = trio.current_time()
         try:

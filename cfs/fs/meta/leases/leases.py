@@ -19,7 +19,7 @@ The table only passes events to each inode's state machine, `cfs.core.leases.lea
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 import trio
@@ -55,6 +55,7 @@ class Session:
 
     __slots__ = (
         "doomed",
+        "failing_since",
         "generation",
         "lapsed",
         "opened",
@@ -70,6 +71,7 @@ class Session:
         "stored_ops",
         "stored_seq",
         "unpinned",
+        "uploaded_at",
     )
 
     def __init__(self, session: int, peer: Peer, now: float) -> None:
@@ -93,6 +95,17 @@ class Session:
         """When the shard last stored a change that the client had buffered or queued."""
         self.stored_ops = self.stored_seq = 0
         """The number of those changes in this term, and the sequence number after the last."""
+        self.uploaded_at = -math.inf
+        """When the client last reported an upload that advances."""
+        self.failing_since: dict[str, float] = {}
+        """The storage classes in which it can store nothing, each with its first such report."""
+
+    def note_uploads(self, uploads: Mapping[str, bool]) -> None:
+        """Take a renewal's `Renew.uploads`."""
+        now, since = trio.current_time(), self.failing_since
+        self.failing_since = {name: since.get(name, now) for name, ok in uploads.items() if not ok}
+        if any(uploads.values()):
+            self.uploaded_at = now
 
     def note_stored(self, first_seq: int, count: int) -> None:
         """Count buffered or queued changes as progress, unless they are a repetition."""

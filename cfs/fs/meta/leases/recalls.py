@@ -5,11 +5,12 @@ it has committed its dirty data and no longer trusts the lease. An unreachable c
 READ and suspended leases until they must have expired on its own clock, and its other WRITE leases
 for the grace period; `revocations` then takes them.
 
-A client that renews its session keeps the WRITE lease on a file for as long as it needs, because
-its data may be waiting for storage nodes. It keeps any other WRITE lease while its changes arrive,
-and for the grace period after that. It loses a READ lease that it has not returned within
-`RECALL_S_MAX`. These times count from the first attempt, because a recall outlives the request that
-caused it, and later requests for the lease join it.
+A client that renews its session keeps a WRITE lease while its changes arrive, and for the grace
+period after that. It then loses the lease if a request still waits for it. The data of a file
+arrives at the storage nodes, so the client reports that; below level 14 it keeps such a lease for
+as long as it needs. It loses a READ lease that it has not returned within `RECALL_S_MAX`. These
+times count from the first attempt, because a recall outlives the request that caused it, and later
+requests for the lease join it.
 
 Time during which this leader was suspended is not counted, since no client could renew or reply.
 """
@@ -17,8 +18,9 @@ Time during which this leader was suspended is not counted, since no client coul
 from __future__ import annotations
 
 import contextlib
+import math
 import stat
-from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
 from typing import Any
 
 import trio
@@ -56,6 +58,8 @@ CALL_TIMEOUT_S = 5.0
 """The timeout of one attempt to recall leases from a client over one connection."""
 GRACE_POLL_S = 0.25
 """The pause before a WRITE lease that its client may keep is recalled again."""
+RETRY_S = 1.0
+"""How long a request counts as waiting after its attempt has ended, because it may be repeated."""
 CONFLICT_INOS_MAX = 4
 """The most inodes that one operation changes. A larger recall is a scan, and starts no turns."""
 AWAKE_S = 3 * TICK_S
@@ -65,7 +69,15 @@ AWAKE_S = 3 * TICK_S
 class _Recall:
     """A lease recall that awaits the client's reply, with its start time and optional timeout."""
 
-    __slots__ = ("began", "done", "grants_turn", "soft_timeout_s", "stored_ops")
+    __slots__ = (
+        "began",
+        "done",
+        "grants_turn",
+        "left_at",
+        "soft_timeout_s",
+        "stored_ops",
+        "waiters",
+    )
 
     def __init__(self, began: float, soft_timeout_s: float, *, grants_turn: bool) -> None:
         self.began = began
@@ -76,6 +88,13 @@ class _Recall:
         self.done = trio.Event()
         self.stored_ops = 0
         """`Session.stored_ops` when the recall began."""
+        self.waiters, self.left_at = 0, -math.inf
+        """The number of requests that need the leases, and when the last one stopped waiting."""
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether a request waits for the leases."""
+        return self.waiters > 0 or trio.current_time() < self.left_at + RETRY_S
 
 
 class Recalls:
@@ -266,10 +285,11 @@ class Recalls:
         if running:
             if not grants_turn:
                 await self._cut_turns(session, inos)
-            for recall in running:
-                if not soft_timeout_s:
-                    recall.soft_timeout_s = 0.0
-                await recall.done.wait()
+            with _needing(() if soft_timeout_s else running):
+                for recall in running:
+                    if not soft_timeout_s:
+                        recall.soft_timeout_s = 0.0
+                    await recall.done.wait()
             return  # the caller checks the holders again
         recall = _Recall(
             trio.current_time() - self._stopped_s, soft_timeout_s, grants_turn=grants_turn
@@ -280,7 +300,8 @@ class Recalls:
             self._running[session, ino] = recall
             self._table.begin_recall(session, ino)
         try:
-            await self._outliving(self._run_recall, recall, session, inos, keep)
+            with _needing(() if soft_timeout_s else (recall,)):
+                await self._outliving(self._run_recall, recall, session, inos, keep)
         except CfsError:  # outside the term, the recall task never ran
             self._ended(recall, session, inos)
             raise
@@ -324,26 +345,37 @@ class Recalls:
                 return False
             if entry is None or trio.current_time() >= entry.trusted_until():
                 return not read.is_suspended(state, session, ino)
-            return is_in_time or _is_file(state, ino)
+            return not (recall.is_needed and self._is_stalled(recall, entry, ino, has_grace=True))
 
-        is_in_time = entry is not None and not self._is_late(recall, entry, inos)
         return [ino for ino in inos if not keeps(ino)]
 
     def _is_late(self, recall: _Recall, entry: Session, inos: list[int]) -> bool:
         """Return whether a client has had enough time to answer a recall."""
-        now, began = trio.current_time(), recall.began + self._stopped_s
-        if now < began + (recall.soft_timeout_s or RECALL_S_MAX):
+        began = recall.began + self._stopped_s
+        if trio.current_time() < began + (recall.soft_timeout_s or RECALL_S_MAX):
             return False
         state, session = self._group.state, entry.session
         has_grace = self._revocations.keeps_writes(state, session, self.term_over_at)
-        if recall.soft_timeout_s or not any(
-            read.write_lease(state, ino) == session and not (has_grace and _is_file(state, ino))
-            for ino in inos
-        ):
-            return True  # no WRITE lease is at stake
+        written = [ino for ino in inos if read.write_lease(state, ino) == session]
+        if recall.soft_timeout_s or not written:
+            return True
+        if has_grace and len(written) < len(inos) and all(_is_file(state, i) for i in written):
+            return True  # a READ lease must not wait for an upload
+        return any(self._is_stalled(recall, entry, ino, has_grace=has_grace) for ino in written)
+
+    def _is_stalled(self, recall: _Recall, entry: Session, ino: int, *, has_grace: bool) -> bool:
+        """Return whether a client has come no closer to returning a WRITE lease for too long."""
+        moved_at = -math.inf
         if entry.stored_ops - recall.stored_ops <= PROGRESS_OPS_MAX:
-            began = max(began, entry.stored_at, entry.peer.trickled_at)
-        return now >= began + max(RECALL_S_MAX, self._revocations.grace_s() if has_grace else 0.0)
+            moved_at = max(entry.stored_at, entry.peer.trickled_at)
+        inode = read.inode(self._group.state, ino)
+        if has_grace and inode is not None and stat.S_ISREG(inode.mode):
+            if not self._revocations.are_uploads_reported():
+                return False
+            failing_since = entry.failing_since.get(inode.storage_class, math.inf)
+            moved_at = min(max(moved_at, entry.uploaded_at), failing_since)
+        limit_s = max(RECALL_S_MAX, self._revocations.grace_s() if has_grace else 0.0)
+        return trio.current_time() >= max(recall.began + self._stopped_s, moved_at) + limit_s
 
     def _ended(self, recall: _Recall, session: int, inos: list[int]) -> None:
         if not recall.done.is_set():
@@ -449,6 +481,18 @@ class Recalls:
                 turns.note_conflict(ino)
                 turns.note_writer(session, ino, wants_turn=True)
         return turns_ms
+
+
+@contextlib.contextmanager
+def _needing(recalls: Sequence[_Recall]) -> Iterator[None]:
+    for recall in recalls:
+        recall.waiters += 1
+    try:
+        yield
+    finally:
+        for recall in recalls:
+            recall.waiters -= 1
+            recall.left_at = trio.current_time()
 
 
 def _is_file(state: Reader, ino: int) -> bool:

@@ -97,6 +97,10 @@ class Revocations:
         """Return how long a silent client keeps its locks and open files against other clients."""
         return self._lock_grace_s() if self._level() >= levels.STALLS else 0.0
 
+    def are_uploads_reported(self) -> bool:
+        """Return whether a leader can tell a slow upload from one that fails."""
+        return self._level() >= levels.UPLOAD_REPORTS
+
     def is_dead(self, session: int, term_over_at: float) -> bool:
         """Return whether a client is presumed dead, and no longer trusts its leases.
 

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import stat
+from typing import Any
 
 import pytest
 import trio
 
 from cfs.core.api import meta
 from cfs.core.api.locking import LOCK_GRACE_S
-from cfs.core.errors import Unavailable
+from cfs.core.errors import FsError, Unavailable
+from cfs.core.meta import read
 from cfs.fs.client.files import Files
 from cfs.fs.meta.leases import recalls
 from tests.unit.fs.client.test_write_grace import LARGE
@@ -80,6 +83,77 @@ def test_a_client_that_renews_without_progress_loses_it_after_the_grace_period(
             await b.getattr(work)
             assert LOCK_GRACE_S <= trio.current_time() - began < LOCK_GRACE_S + 12
             nursery.cancel_scope.cancel()
+
+    run(scenario, seeds=1)
+
+
+async def stuck_upload(world: World, *, advances: bool = False) -> tuple[Files, int, trio.Event]:
+    """Return a client, its file, and the event for which the upload of that file waits."""
+    a, _ = await client_with(world, b"work")
+    reachable, write = trio.Event(), world.data.write
+
+    async def write_later(*arguments: Any, **options: Any) -> Any:
+        await reachable.wait()
+        return await write(*arguments, **options)
+
+    world.data.write = write_later
+    a.client.upload_report = lambda: {} if reachable.is_set() else {"": advances}
+    ino = (await a.write_file("/work/result", LARGE)).ino
+    await trio.sleep(3)
+    return a, ino, reachable
+
+
+def test_a_file_that_cannot_be_stored_is_taken_for_a_reader_and_stored_later() -> None:
+    async def scenario(world: World) -> None:
+        a, ino, reachable = await stuck_upload(world)
+        b, began = await world.client("b"), trio.current_time()
+        assert not (await b.getattr(ino)).size
+        assert LOCK_GRACE_S <= trio.current_time() - began < LOCK_GRACE_S + 10
+        reachable.set()
+        await a.sync()
+        assert await b.read_file("/work/result") == LARGE
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "rename", "chmod"])
+def test_an_upload_that_has_outlived_its_lease_overwrites_nothing(meanwhile: str) -> None:
+    async def scenario(world: World) -> None:
+        a, ino, reachable = await stuck_upload(world)
+        b, work = await world.client("b"), (await a.walk("/work")).ino
+        await b.write_file("/work/result", b"from b", sync=True)
+        await trio.sleep(5)
+
+        async def change() -> None:
+            for name in b"one", b"two", b"three":  # these take the delegation back
+                await a.mknod(work, name, FILE)
+            with contextlib.suppress(FsError):
+                if meanwhile == "rename":
+                    await a.rename(work, b"result", work, b"renamed")
+                elif meanwhile == "chmod":
+                    await a.setattr(ino, mode=0o600)
+
+        async with trio.open_nursery() as nursery:
+            await a.list_directory("/")
+            nursery.start_soon(change)
+            await trio.sleep(5)
+            reachable.set()
+        with pytest.raises(FsError, match="were lost"):
+            await a.sync()
+        assert await b.read(await b.open(ino, os.O_RDONLY), 0, 99) == b"from b"
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("reason", ["the upload advances", "the reader has left"])
+def test_a_file_is_kept_beyond_the_grace_period(reason: str) -> None:
+    async def scenario(world: World) -> None:
+        a, ino, _ = await stuck_upload(world, advances=reason == "the upload advances")
+        b = await world.client("b", wait_s=math.inf)
+        with trio.move_on_after(LOCK_GRACE_S * (0.5 if reason == "the reader has left" else 3)):
+            await b.getattr(ino)
+        await trio.sleep(2 * LOCK_GRACE_S)
+        assert read.write_lease(world.shared.state, ino) == a.client.session.id
 
     run(scenario, seeds=1)
 

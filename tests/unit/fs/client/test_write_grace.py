@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 
+from cfs.core import levels
 from cfs.core.api.locking import LOCK_GRACE_S
 from cfs.core.errors import DeadlineExceeded, FsError, Unavailable
 from cfs.core.meta import read
@@ -185,7 +186,8 @@ def test_a_busy_client_keeps_its_leases() -> None:
     run(scenario, seeds=1)
 
 
-def test_a_client_that_cannot_store_its_data_keeps_the_lease() -> None:
+@pytest.mark.old_level
+def test_a_client_that_cannot_report_its_uploads_keeps_the_lease() -> None:
     async def scenario(world: World) -> None:
         a, b, _ = await clients(world)
         world.data.fail = [Unavailable("too few storage nodes")] * 100_000
@@ -196,7 +198,7 @@ def test_a_client_that_cannot_store_its_data_keeps_the_lease() -> None:
         world.data.fail.clear()
         assert await b.read_file("/work/result") == LARGE
 
-    run(scenario, seeds=1)
+    run(scenario, seeds=1, level=levels.UPLOAD_REPORTS - 1)
 
 
 @TAKES

@@ -262,6 +262,9 @@ class Data:
     def sent_bytes(self) -> int:
         return self._sent_bytes
 
+    def progress(self) -> dict[str, bool]:
+        return {"": False} if self.fail else {}
+
     def spare(self, nodes: Any) -> None:
         pass
 
