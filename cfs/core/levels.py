@@ -55,6 +55,8 @@ UPLOAD_REPORTS = 14
 """From this level, a client reports its uploads, and loses a recalled file that it cannot store."""
 SILENT_WRITERS = 14
 """From this level, an S3 listing shows the stored state of what a silent client is changing."""
+KEY_ESCROW = 14
+"""From this level, an earlier master key opens a metadata mirror until the new one is saved."""
 LOST_PATHS = 13
 """From this level, a mount's recovery log has the handles whose parent has lost its rename."""
 EXACT_HISTORIES = 13
