@@ -323,6 +323,10 @@ class Peer:
         is_overtaken = self._answered_began > call.began + limit_s / 2
         return (call.began if is_overtaken else max(call.began, self._moved_at)) + limit_s
 
+    def _note_round_trip(self) -> None:
+        if (measure := getattr(self._connection, "round_trip_s", None)) is not None:
+            self._congestion.note_round_trip(trio.current_time(), measure())
+
     def _trickling(self) -> None:
         self.trickled_at = trio.current_time()
         self._congestion.note(self.trickled_at)
@@ -375,6 +379,7 @@ class Peer:
                     await self._connection.send([encode(_HELLO, ours, epoch=epoch)])
                     self._greet(await self._receiver.next(), ours)
             self._round_trip_s = trio.current_time() - began
+            self._note_round_trip()
         except trio.TooSlowError:
             error = Unavailable(f"{self.role} {self.name} sent no hello in time")
             self._end(error)
@@ -515,6 +520,7 @@ class Peer:
             with self._watch_scope as scope:
                 await trio.sleep_forever()
             now = trio.current_time()
+            self._note_round_trip()
             self._serving.expire(now)
             for request_id, call in calls.expire(now, self._postpone):
                 self._outbox.push(encode(_CANCEL, request=request_id))

@@ -79,6 +79,8 @@ DISTRUSTED_S = 30.0
 It polls every 2 s but may be busy.
 """
 _TCP_CLOSE_WAIT = b"\x08"
+_TCP_ROUND_TRIP_US = struct.Struct("=68xI")
+"""`tcpi_rtt` in `struct tcp_info`."""
 _DISCARD = struct.pack("ii", 1, 0)
 """The SO_LINGER with which a close sends a reset."""
 _ENROL = "enrol"
@@ -275,6 +277,15 @@ class TlsConnection:
         except OSError:
             return False
         return state == _TCP_CLOSE_WAIT or error == errno.EPIPE
+
+    def round_trip_s(self) -> float:
+        """Return the kernel's smoothed round trip, which omits the time of the peer's process."""
+        layout = _TCP_ROUND_TRIP_US
+        try:
+            info = self._sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, layout.size)
+            return float(layout.unpack(info)[0]) / 1e6
+        except (OSError, struct.error):
+            return 0.0
 
     def _failure(self, error: Exception) -> CfsError:
         if isinstance(error, ssl.SSLError) and "ALERT" in (error.reason or ""):
