@@ -237,6 +237,25 @@ async def the_storage_nodes_are_out_of_reach(scene: Scene) -> None:
     await scene.check()
 
 
+async def the_storage_nodes_are_down(scene: Scene) -> None:
+    """No client can store anything, so a reader must wait instead of seeing the old file."""
+    await scene.prepare(math.inf)
+    others = [*scene.cluster.metas(), scene.laptop.machine, scene.office.machine]
+    links = [(a.name, b.name) for a in others for b in scene.cluster.storages()]
+    links += [link[::-1] for link in links]
+    for link in links:
+        scene.cluster.network.block(*link)
+    await scene.write(scene.laptop, "/scans/read", 200_000)
+    await trio.sleep(1)
+    reading = scene.begin(scene.office.walk("/scans/read"))
+    await trio.sleep(3 * RECALL_S_MAX)
+    for link in links:
+        scene.cluster.network.unblock(*link)
+    assert await reading.outcome() == "ok"
+    assert reading.result.size == 200_000, "its lease was revoked"
+    await scene.check()
+
+
 async def the_laptop_returns_to_a_changed_directory(scene: Scene) -> None:
     """It has lost its delegation, and the shard has had another leader since."""
     await scene.prepare(MBIT)
@@ -355,6 +374,7 @@ SCRIPTS = (
     one_request_takes_two_minutes,
     a_large_upload_outlasts_the_grace_period,
     the_storage_nodes_are_out_of_reach,
+    the_storage_nodes_are_down,
     the_laptop_returns_to_a_changed_directory,
     a_dead_reader_keeps_quota,
 )

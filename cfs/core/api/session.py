@@ -119,7 +119,10 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     A leader keeps them if the client falls silent.
     """
     uploads: dict[str, bool] = {}
-    """The storage classes to which the client is sending data, and whether that advances."""
+    """The storage classes to which the client is sending data.
+
+    The value is False if the client cannot reach their nodes, although the cluster has enough.
+    """
 
 
 class RenewReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

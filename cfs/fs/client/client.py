@@ -375,8 +375,10 @@ class Client:
         return found if len(found) <= UNPINNED_MAX else None
 
     def upload_report(self) -> dict[str, bool]:
-        """Return the storage classes that have data to be stored, and whether that advances."""
-        return self.uploads.progress() if self.router.level() >= levels.UPLOAD_REPORTS else {}
+        """Return `meta.Renew.uploads`."""
+        if self.router.level() < levels.UPLOAD_REPORTS:
+            return {}
+        return self.uploads.progress() | dict.fromkeys(self.space.refusing(), True)
 
     async def woke_up(self) -> None:
         """Distrust all caches after a suspend, which the kernel has not counted against its own."""

@@ -73,7 +73,7 @@ class Uploads(Protocol):
         ...
 
     def progress(self) -> dict[str, bool]:
-        """Return the storage classes that have data to be stored, and whether that advances."""
+        """Return the storage classes with data in flight; False if only this process is cut off."""
         ...
 
     def spare(self, nodes: Iterable[int]) -> None:

@@ -14,6 +14,7 @@ With enough live domains but too few with free space it raises NoSpace immediate
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -65,8 +66,8 @@ TRIALS = 32
 """Number of data segment ids tried to find a placement group whose members are all live."""
 PUT_RETRY_S = 0.1
 """Delay before the single retry on an unavailable node, which may have been briefly busy."""
-FAILING_S = 15.0
-"""How long a storage class counts as failing after an attempt; longer than the next one's timeout.
+CUT_OFF_S = 15.0
+"""How long a failed connection counts against a process; longer than the next attempt's timeout.
 
 A transfer times out only for lack of progress, so an attempt that lasts longer is advancing.
 """
@@ -134,8 +135,8 @@ class Sender:
         self._next_log_at = 0.0
         self._sending: Counter[str] = Counter()
         """The number of segments in flight, by storage class."""
-        self._failed_at: dict[str, float] = {}
-        """When the last attempt for a storage class failed, unless one has succeeded since."""
+        self._unreached_at: dict[int, float] = {}
+        """By storage class, the last failure of a connection since a segment was stored."""
         self.counters = SendCounters()
         self.waits = Waits()
         self.native: NativeWriter | None = None
@@ -151,20 +152,21 @@ class Sender:
         self._sending[storage_class] += 1
         try:
             with self.waits.waiting():
-                refs = await self._send(chunks, storage_class, repair=repair)
-        except NoSpace:
-            self._failed_at[storage_class] = trio.current_time()
-            raise
+                return await self._send(chunks, storage_class, repair=repair)
         finally:
             self._sending[storage_class] -= 1
-        self._failed_at.pop(storage_class, None)
-        return refs
 
     def progress(self) -> dict[str, bool]:
-        """Return the storage classes that have data to be stored, and whether that advances."""
-        horizon = trio.current_time() - FAILING_S
-        failing = (name for name, at in self._failed_at.items() if at > horizon)
-        return dict.fromkeys(+self._sending, True) | dict.fromkeys(failing, False)
+        """Return the storage classes with data in flight; False if only this process is cut off."""
+        return {name: not self._is_cut_off(name) for name in +self._sending}
+
+    def _is_cut_off(self, storage_class: str) -> bool:
+        """Return whether the map has enough nodes for a class, but they cannot be reached."""
+        chosen = classes.by_name(self._nodes.map, storage_class)
+        if trio.current_time() >= self._unreached_at.get(chosen.number, -math.inf) + CUT_OFF_S:
+            return False
+        _, serving = self._nodes.live_domains(chosen.number)
+        return serving > chosen.profile.parity
 
     async def _send(
         self, chunks: Sequence[EncryptedChunk], storage_class: str, *, repair: bool
@@ -177,7 +179,6 @@ class Sender:
         while True:
             plan = self.plan(length, storage_class, volume_of_key(chunks[0].key_version))
             if plan is None:
-                self._failed_at[storage_class] = trio.current_time()
                 if delay_s == _RETRY_S_MAX:
                     self._log_waiting(storage_class)
                 await self.refresh_quietly()
@@ -199,7 +200,7 @@ class Sender:
                 encodings[plan.profile] = encoded
             if await self._store(plan, puts, encoded):
                 break
-            self._failed_at[storage_class] = trio.current_time()
+        self._unreached_at.pop(class_of_segment(plan.segment), None)
         self.counters.segments += 1
         self.counters.sealed_bytes += blob_bytes
         self.counters.replicated += plan.profile.data == 1
@@ -313,6 +314,8 @@ class Sender:
                 pass
             case _:
                 self._nodes.suspect(node)
+                if "node" in error.detail or "peer" in error.detail:  # no reply of the node
+                    self._unreached_at[class_of_segment(plan.segment)] = trio.current_time()
 
     def _log_waiting(self, storage_class: str) -> None:
         now = trio.current_time()

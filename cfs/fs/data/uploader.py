@@ -103,7 +103,7 @@ class Uploader:
         return self._engine.sent_bytes
 
     def progress(self) -> dict[str, bool]:
-        """Return the storage classes that have data to be stored, and whether that advances."""
+        """Return the storage classes with data in flight; False if only this process is cut off."""
         return self.sender.progress()
 
     def has_key(self, volume: int) -> bool:

@@ -1,6 +1,7 @@
 """Calls time out for lack of progress, and only a close shows that a process is gone."""
 
 import socket
+from contextlib import nullcontext
 
 import pytest
 import trio
@@ -9,7 +10,7 @@ from networld import World, getxattr, memory_make, running, statfs, tls_make, un
 
 from cfs.core.errors import DeadlineExceeded, Unavailable
 from cfs.net import memory, receiver
-from cfs.net.congestion import MEMORY_S, TIMEOUT_S_MIN
+from cfs.net.congestion import MEMORY_S, SLOW_ROUND_TRIP_S, TIMEOUT_S_MIN
 
 BYTES_PER_S = 125_000
 
@@ -93,6 +94,32 @@ def test_a_transfer_that_stops_fails_and_the_link_is_fast_again_later(link):
             assert not pool.congestion.is_slow(8 + MEMORY_S)
 
     on_virtual_time(main)
+
+
+@pytest.mark.parametrize("is_queued", [True, False], ids=["in a queue", "at a busy server"])
+def test_only_a_long_round_trip_of_the_link_extends_the_timeouts(link, is_queued):
+    async def main():
+        async with running(memory_make(), World()) as (_, pool):
+            await pool.call(1, "meta.statfs", statfs(), timeout_s=1)
+            pool.peer(1)._connection.round_trip_s = lambda: 1.2 if is_queued else 0.04
+            link["rate"] = 20
+            with nullcontext() if is_queued else pytest.raises(DeadlineExceeded):
+                await pool.call(1, "meta.statfs", statfs(), timeout_s=1.5)
+            assert pool.congestion.is_slow(trio.current_time()) == is_queued
+
+    on_virtual_time(main)
+
+
+def test_a_connection_knows_its_round_trip():
+    async def main():
+        async with running(tls_make(), World()) as (_, pool):
+            await pool.call(1, "meta.statfs", statfs(), timeout_s=30)
+            connection = pool.peer(1)._connection
+            assert 0 < connection.round_trip_s() < SLOW_ROUND_TRIP_S
+            connection.close()
+            assert not connection.round_trip_s()
+
+    trio.run(main)
 
 
 def test_the_data_of_later_calls_does_not_excuse_one_that_hangs():

@@ -158,6 +158,11 @@ class Space:
         """Treat a storage class as full for a second after a storage node reported no space."""
         self._full_until[storage_class] = trio.current_time() + 1.0
 
+    def refusing(self) -> list[str]:
+        """Return the storage classes for which data has just been refused for lack of space."""
+        horizon = trio.current_time() - SETTLED_S
+        return [name for name, until in self._full_until.items() if until > horizon]
+
     async def check(self, count: int, storage_class: str = "") -> bool:
         """Refresh stale free-space statistics, then return whether `count` bytes may be buffered.
 

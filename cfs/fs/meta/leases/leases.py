@@ -96,9 +96,9 @@ class Session:
         self.stored_ops = self.stored_seq = 0
         """The number of those changes in this term, and the sequence number after the last."""
         self.uploaded_at = -math.inf
-        """When the client last reported an upload that advances."""
+        """When the client last reported an upload that advances, or that waits for the cluster."""
         self.failing_since: dict[str, float] = {}
-        """The storage classes in which it can store nothing, each with its first such report."""
+        """The storage classes whose nodes it cannot reach, each with its first such report."""
 
     def note_uploads(self, uploads: Mapping[str, bool]) -> None:
         """Take a renewal's `Renew.uploads`."""

@@ -14,7 +14,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api.locking import LOCK_GRACE_S
-from cfs.core.errors import DeadlineExceeded, FsError, Unavailable
+from cfs.core.errors import CfsError, DeadlineExceeded, FsError, NoSpace, Unavailable
 from cfs.core.meta import read
 from cfs.fs.client.files import Files
 from cfs.fs.client.leases.idle_writes import SUSPENDED_S
@@ -186,11 +186,17 @@ def test_a_busy_client_keeps_its_leases() -> None:
     run(scenario, seeds=1)
 
 
-@pytest.mark.old_level
-def test_a_client_that_cannot_report_its_uploads_keeps_the_lease() -> None:
+@pytest.mark.parametrize(
+    ("error", "level"),
+    [(Unavailable, levels.newest()), (NoSpace, levels.newest()), (Unavailable, 13)],
+)
+def test_a_client_keeps_the_lease_while_the_cluster_cannot_store_its_data(
+    error: type[CfsError], level: int
+) -> None:
     async def scenario(world: World) -> None:
         a, b, _ = await clients(world)
-        world.data.fail = [Unavailable("too few storage nodes")] * 100_000
+        world.data.progress = lambda: {"": level > 13} if error is Unavailable else {}
+        world.data.fail = [error("too few storage nodes")] * 100_000
         await a.write_file("/work/result", LARGE)
         for _ in range(2):
             with pytest.raises(DeadlineExceeded):
@@ -198,7 +204,7 @@ def test_a_client_that_cannot_report_its_uploads_keeps_the_lease() -> None:
         world.data.fail.clear()
         assert await b.read_file("/work/result") == LARGE
 
-    run(scenario, seeds=1, level=levels.UPLOAD_REPORTS - 1)
+    run(scenario, seeds=1, level=level)
 
 
 @TAKES
