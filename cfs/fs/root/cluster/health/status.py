@@ -158,20 +158,16 @@ class StatusBuilder:
         troubles += conditions.open_findings(state, known, absent, waits=survival.awaits(absent))
         troubles += (*rebuilds.troubles(self._detector.in_maintenance), *shared.troubles())
         troubles += conditions.losses(node_records, nodes)
-        troubles += conditions.unclean_stops(node_records, nodes)
-        troubles += conditions.held_repairs(jobs)
+        troubles += conditions.unclean_stops(node_records, nodes) + conditions.held_repairs(jobs)
         troubles += conditions.worker_failures(state, workers, now_ms)
-        troubles += conditions.expiring(state, nodes, now_ms)
-        troubles += tuple(self._troubles())
+        troubles += (*conditions.expiring(state, nodes, now_ms), *self._troubles())
         survives, disks = self._survived(nodes, data)
         classes: tuple[root.ClassStatus, ...] = ()
         space = self._capacity.measure(cluster_map, nodes, 0)
         if cluster_map.classes:
             classes = storage_classes.describe(cluster_map, space, survives, disks)
             troubles += tuple(storage_classes.troubles(supply, space))
-        notes = conditions.few_metas(cluster_map, nodes, is_mirror_failing=bool(mirrors))
-        notes += conditions.empty_nodes(cluster_map, nodes, self._outgrown)
-        notes += self._version_and_time_notes(cluster_map, nodes) + conditions.unapplied_keys(nodes)
+        notes = self._node_notes(cluster_map, nodes, is_mirror_failing=bool(mirrors))
         replication = self.replication()
         troubles += replication_lag.troubles(replication)
         notes += replication_lag.notes(replication, settings.site_period_s)
@@ -243,18 +239,22 @@ class StatusBuilder:
         by_disks = data.shared.survived(cluster_map, by_disks)
         return by_group, survival.with_losses(cluster_map, by_disks, data.known)
 
-    def _version_and_time_notes(
-        self, cluster_map: ClusterMap, nodes: tuple[NodeStatus, ...]
+    def _node_notes(
+        self, cluster_map: ClusterMap, nodes: tuple[NodeStatus, ...], *, is_mirror_failing: bool
     ) -> tuple[Problem, ...]:
-        notes = conditions.versions(nodes) + skews(nodes)
+        """Return the notes on the nodes' number, versions, clocks and configuration."""
+        notes = conditions.few_metas(cluster_map, nodes, is_mirror_failing=is_mirror_failing)
+        notes += conditions.empty_nodes(cluster_map, nodes, self._outgrown)
+        notes += conditions.versions(nodes) + skews(nodes)
         newest_ms = max((totals.newest_ms for totals in self._totals.values()), default=0)
         notes += future_time(
             "the newest change or trash entry", newest_ms, self._replica.latest_ms()
         )
         age_ms = self._replica.now_ms() - self._replica.cluster().created_ms
-        return notes + upgrade.unfinished_steps(
+        notes += upgrade.unfinished_steps(
             upgrade.upgrade_status(cluster_map.level, nodes), age_ms=age_ms
         )
+        return notes + conditions.unapplied_keys(nodes)
 
     def cached_space(self) -> root.FreeSpace | None:
         """Return the cluster's free space if it was computed recently."""
