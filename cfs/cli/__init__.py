@@ -41,6 +41,7 @@ Nodes
     backup_options  the shared arguments of `cfs backup`
     repository      opens the destination of `cfs backup`, with its keys
     secret_input    reads the secret of an S3 key
+    legacy_import   imports MinIO's keys below level 13
     saved_key       reads a saved master key or its shares
     cache_options   the --cache-dir and --cache-size options
     metrics_option  the shared --metrics option

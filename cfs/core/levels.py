@@ -194,6 +194,8 @@ S3_LOCK_CONDITIONS = 6
 """From this level, bucket policies can have conditions on Object Lock and on the time."""
 S3_USERS = 13
 """The feature level for S3 users, groups and policies, and for sign-on rules that add up."""
+S3_IMPORT = 9
+"""The feature level for imports from MinIO. Its users need `S3_USERS`."""
 S3_KEY_IMPORT = 6
 """The feature level for adding S3 access keys with a given id and secret."""
 S3_ORIGINS = 9

@@ -39,15 +39,17 @@ def seaweedfs(directory: Path) -> Iterator[Service]:
 
 
 @contextlib.contextmanager
-def minio(directory: Path, **variables: str) -> Iterator[Service]:
-    """Like `seaweedfs`, with MinIO on a single drive."""
+def minio(directory: Path, drives: int = 1, **variables: str) -> Iterator[Service]:
+    """Like `seaweedfs`, with MinIO."""
     if not MINIO.exists():
         pytest.skip("MinIO is missing: run make minio")
     address = f"127.0.0.1:{free_port()}"
     service = Service(f"http://{address}")
-    (directory / "drive" / service.bucket).mkdir(parents=True)
+    names = [f"drive{number}" for number in range(drives)]
+    for name in names:
+        (directory / name / service.bucket).mkdir(parents=True)
     with _running(
-        [MINIO, "server", "--quiet", "--address", address, "drive"],
+        [MINIO, "server", "--quiet", "--address", address, *names],
         directory,
         service,
         MINIO_ROOT_USER=service.key_id,

@@ -8,7 +8,7 @@ import datetime as dt
 import json
 import os
 import subprocess
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from types import SimpleNamespace
 
 import pytest
@@ -18,7 +18,7 @@ from tests.buckets.independent import MINIO, minio
 from tests.buckets.service import Service
 from tests.system.cluster import cfs, until
 from tests.system.conftest import running
-from tests.system.test_minio_move import OPTIONS, allow, client, document
+from tests.system.test_minio_move import OPTIONS, allow, client, document, outcome
 from tests.upgrade.software import PREVIOUS, Missing, earlier
 
 pytestmark = pytest.mark.acceptance
@@ -100,14 +100,35 @@ SITE = [
 @pytest.fixture(scope="module", params=["new", pytest.param("1.2.0", marks=pytest.mark.old_level)])
 def move(request, tmp_path_factory):
     """A MinIO with identities of every kind, and its copy after two passes."""
-    if not MINIO.with_name("mc").exists():
-        pytest.skip("mc is missing: run make minio")
-    home, is_new = tmp_path_factory.mktemp("minio"), request.param == "new"
+    is_new = request.param == "new"
     try:
         first = cfs if is_new else earlier(PREVIOUS[11], tmp_path_factory.mktemp("old")).cfs
     except Missing as reason:
         pytest.skip(str(reason))
-    options = OPTIONS if is_new else (*OPTIONS, "--level", 11)
+    with moving(tmp_path_factory.mktemp("minio"), *(() if is_new else ("--level", 11))) as move:
+        move.one_pass(run=first)
+        if not is_new:
+            assert "requires feature level 13" in move.one_pass("--rights-only", check=False)
+            finish_upgrade(move)
+        move.mc("admin user remove old leaver")
+        move.printed = move.one_pass(*(() if is_new else ("--rights-only",)))
+        if not is_new:  # 1.2.0 has left it out
+            assert "access key app-expiring is disabled" in move.printed
+            cfs("s3", "key", "set", "app-expiring", "--enable", *move.admin)
+        yield move
+
+
+def finish_upgrade(move):
+    finish = "admin", "upgrade", "finish", *move.admin
+    until(lambda: not cfs(*finish, check=False).returncode, seconds=120, what="the new level")
+
+
+@contextmanager
+def moving(home, *options):
+    """Start a MinIO with identities of every kind, and an empty cluster."""
+    if not MINIO.with_name("mc").exists():
+        pytest.skip("mc is missing: run make minio")
+    options = (*OPTIONS, *options)
     with minio(home / "server") as service, running(home / "cluster", *options) as cluster:
         url = json.loads((cluster.state / "admin" / "s3-key.json").read_text())["address"]
         urls, admin = (service.endpoint, url), ("--dir", cluster.state / "admin")
@@ -131,19 +152,7 @@ def move(request, tmp_path_factory):
         (home / "password").write_text(service.secret)
         roots = [client(at, service.key_id, service.secret) for at in urls]
         fill(roots[0], mc, home)
-        one_pass(run=first)
-        if not is_new:
-            assert "requires feature level 13" in one_pass(check=False)
-            finish = "admin", "upgrade", "finish", *admin
-            until(lambda: not cfs(*finish, check=False).returncode, seconds=120, what="level 13")
-        mc("admin user remove old leaver")
-        printed = one_pass(*(() if is_new else ("--rights-only",)))
-        if not is_new:  # 1.2.0 has left it out
-            assert "access key app-expiring is disabled" in printed
-            cfs("s3", "key", "set", "app-expiring", "--enable", *admin)
-        yield SimpleNamespace(
-            urls=urls, roots=roots, mc=mc, one_pass=one_pass, printed=printed, admin=admin
-        )
+        yield SimpleNamespace(urls=urls, roots=roots, mc=mc, one_pass=one_pass, admin=admin)
 
 
 def fill(s3, mc, home):
@@ -355,3 +364,42 @@ def test_imported_policies_open_no_bucket_of_another_owner(move):
     assert ("bucket roots" in printed, "payroll" in printed) == (True, False)
     with pytest.raises(ClientError, match="AccessDenied"):
         client(move.urls[1], "app", "app-secret").list_objects_v2(Bucket="payroll")
+
+
+@pytest.mark.old_level
+def test_a_pass_during_the_upgrade_copies_objects_and_keeps_no_withdrawn_right(tmp_path_factory):
+    try:
+        first = earlier(PREVIOUS[11], tmp_path_factory.mktemp("old")).cfs
+    except Missing as reason:
+        pytest.skip(str(reason))
+    with moving(tmp_path_factory.mktemp("minio"), "--level", 11) as move:
+        move.one_pass(run=first)
+        move.mc("anonymous set private old/open")
+        move.mc("admin policy detach old readonly --user reader")
+        move.mc("admin user svcacct remove old root-script")
+        move.mc("rb --force old/app-logs")
+        for bucket in ("open", "photos"):
+            move.roots[0].put_object(Bucket=bucket, Key="later", Body=b"later")
+        move.mc("anonymous set download old/home")
+        printed = move.one_pass()
+        for words in (
+            "not carried over: the users, with",
+            "the revocation of access key root-script",
+            "the policy of bucket by-name, which",
+            "the removal of bucket app-logs",
+        ):
+            assert words in printed
+
+        def status(access, bucket, key):
+            s3 = client(move.urls[1], access, f"{access}-secret")
+            answer = outcome(s3.get_object, Bucket=bucket, Key=key)
+            return answer if isinstance(answer, int) else 200
+
+        assert move.roots[1].get_object(Bucket="photos", Key="later")["Body"].read() == b"later"
+        assert status("", "home", "ann/x") == 200
+        closed = ("", "open", "later"), ("reader", "photos", "later"), ("app", "app-logs", "x")
+        assert [status(*request) for request in closed] == [403] * 3
+        finish_upgrade(move)
+        move.one_pass()
+        assert [status(*request) for request in closed] == [403] * 3
+        assert status("app", "photos", "later") == status("", "site", "page") == 200

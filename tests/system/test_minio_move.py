@@ -21,12 +21,13 @@ from types import SimpleNamespace
 
 import boto3
 import pytest
+import trio
 from boto3.s3.transfer import TransferConfig
 from botocore import UNSIGNED
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
-from cfs.fs.gateway.s3.minio import source
+from cfs.fs.gateway.s3.minio import hidden, source
 from tests.buckets.independent import MINIO, minio
 from tests.buckets.service import Service
 from tests.contract import offers
@@ -314,7 +315,6 @@ def test_the_page_leads_to_an_equal_copy(move):
         else:
             assert not printed
 
-    wait_for_count(move)
     step()
     assert_same(move.old, move.new)
     change(move.old)
@@ -399,6 +399,35 @@ def test_objects_that_minio_stops_listing_keep_their_copies(move):
     assert printed.count("MinIO has it but does not list it") == 2
 
 
+@pytest.mark.parametrize("drives", [1, 4])
+def test_the_search_finds_exactly_what_minio_does_not_list(tmp_path, drives):
+    uppers = ["a", "e[", "s**t", "q?", "back\\slash", "é +%", "bucket/bucket", ".dot"]
+    uppers += [f"many/{number}/f" for number in range(2 * hidden.GROUP_MIN)]
+    below = {f"{upper}/{rest}" for upper in uppers for rest in ("x", "p/photo/[", "dir/")}
+    with (
+        minio(tmp_path, drives, MINIO_CI_CD="on") as service,  # the drives share a disk
+        closing(source.Source(service.endpoint, service.key_id, service.secret)) as minio_client,
+    ):
+        s3, bucket = client(service.endpoint, service.key_id, service.secret), service.bucket
+        for key in (*uppers, *below, "folder/", "folder/x"):
+            s3.put_object(Bucket=bucket, Key=key)
+        s3.put_object(Bucket=bucket, Key="a/x", Body=bytes(1 << 20))  # it has a part
+
+        async def inspect(pattern):
+            paths = await trio.to_thread.run_sync(minio_client.inspect, bucket, pattern)
+            assert not any("part." in path for path in paths)
+            return paths
+
+        async def look(listed):
+            for version in listed:
+                await search.add(version.key)
+            await search.finish()
+
+        search = hidden.Search(inspect)
+        trio.run(look, minio_client.versions(bucket, {}).versions)
+    assert (search.failure, search.found) == (None, set(map(str.encode, below)))
+
+
 def write_randomly(s3, bucket, rng, written, count):
     """Store and delete objects, and record each key's (version id, bytes or None), oldest first."""
     for _ in range(count):
@@ -460,8 +489,7 @@ def test_killed_passes_lead_to_what_was_written_and_a_removed_bucket_goes(move, 
 
     for key in ("upper", "upper/hidden"):
         old.put_object(Bucket="written", Key=key, Body=b"x")
-    wait_for_count(move)
-    assert "failed: bucket written: MinIO lists" in move.shell(f"{command} --bucket written", 1)
+    assert "bucket written: upper/hidden cannot" in move.shell(f"{command} --bucket written", 1)
 
     assert http_request(f"{move.urls[1]}/written/upper")[0] == 200
     move.shell("mc rb --force setup/written && mc mb setup/written")

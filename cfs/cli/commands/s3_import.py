@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from cfs.cli.calls import call_root, run_once
 from cfs.cli.commands.snapshot import call_admin
 from cfs.cli.gateway_volumes import warn_about_gateways
+from cfs.cli.legacy_import import import_owner_keys
 from cfs.cli.location import ADMIN, Administrator
 from cfs.cli.output.meter import Meter
 from cfs.cli.output.report import Events, report
@@ -69,7 +70,7 @@ def import_minio(
     settings and policies of its buckets, and removes the users that MinIO has removed. The copy of
     a removed bucket is closed to users, and is deleted only with --delete and --bucket. The command
     lists what CFS cannot take over, and fails if it could not copy a user, a key, a bucket or an
-    object, or if MinIO has counted more objects than it lists.
+    object, such as one that MinIO does not list.
     """
     from cfs.fs.gateway.s3.minio import identities  # noqa: PLC0415 - slow import
     from cfs.fs.gateway.s3.minio.source import Source  # noqa: PLC0415 - slow import
@@ -82,7 +83,9 @@ def import_minio(
     owner, volume, tally = identity_of(user, ""), volume or DEFAULT_NAME, Tally(say)
     if rights_only and delete:
         raise ConfigurationError("--rights-only changes no object; omit it, or omit --delete")
-    _check_cluster(directory, volume)
+    level = _check_cluster(directory, volume)
+    if rights_only:
+        levels.require(levels.S3_USERS, level, "cfs s3 import --rights-only")
     certificate = ca.read_text(errors="replace") if ca else ""
     if ca and "BEGIN CERTIFICATE" not in certificate:
         raise ConfigurationError(f"{ca} holds no certificate; give a PEM file with --ca")
@@ -97,12 +100,16 @@ def import_minio(
             deployment = _without_revivals(directory, deployment, volume, tally)
         job = _Pass(directory, source, deployment, owner, volume, tally, delete, rights_only)
         run_once(job.close_ended, present)  # before a user gets the rights to a new namesake
-        imported = _import_users(directory, deployment, owner, volume, tally)
+        imported = None
+        if level >= levels.S3_USERS:
+            imported = _import_users(directory, deployment, owner, volume, tally)
+        else:
+            import_owner_keys(directory, deployment, owner, volume, tally)
         with Meter("import", unit="bytes", as_json=as_json) as meter:
             tally.advance = meter.advance
             is_alone = run_once(job.copy, names, present, not wanted)
-    _end_leftovers(directory, imported.leftovers, tally, is_alone=is_alone)
-    if imported.leftovers or imported.affected:
+    if imported and (imported.leftovers or imported.affected):
+        _end_leftovers(directory, imported.leftovers, tally, is_alone=is_alone)
         wait_for_gateways()
     warn_about_gateways(directory, "s3", "" if volume == DEFAULT_NAME else volume)
     counts = tally.counts
@@ -111,14 +118,16 @@ def import_minio(
         raise CfsError("the copy is incomplete; correct what has failed, and repeat the command")
 
 
-def _check_cluster(directory: Path, volume: str) -> None:
+def _check_cluster(directory: Path, volume: str) -> int:
+    """Return the feature level of a cluster that can take an import."""
     cluster_map = call_root(directory, ROOT_MAP, GetMap(have_epoch=0)).map
     assert cluster_map is not None
-    levels.require(levels.S3_USERS, cluster_map.level, "cfs s3 import")
+    levels.require(levels.S3_IMPORT, cluster_map.level, "cfs s3 import")
     if cluster_map.follows:
         raise Refused(f"this site is a read-only secondary; import at {cluster_map.follows}")
     if volume != DEFAULT_NAME:
         call_admin(directory, admin.VolumeList(name=check_name(volume)))  # names an unknown one
+    return cluster_map.level
 
 
 def _unmapped(directory: Path, wanted: list[str], volume: str, tally: Tally) -> list[str]:

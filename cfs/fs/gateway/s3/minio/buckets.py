@@ -3,7 +3,7 @@
 As in MinIO, all objects of a bucket have one owner and no ACLs, so only policies give access.
 
     user.s3.imported   an attribute of the bucket's directory: the id of the MinIO deployment
-    user.s3.created    when MinIO created the bucket, in decimal Unix milliseconds; from level 13
+    user.s3.created    when MinIO created the bucket, in decimal Unix milliseconds; not in 1.2.0
 
 A pass replaces the settings, so it takes over only a directory that is empty or has this mark. A
 bucket with another creation time is another bucket, whose policy must not open the earlier objects.
@@ -27,14 +27,14 @@ from cfs.fs.gateway.s3.auth import grants, policy
 from cfs.fs.gateway.s3.auth.admitted import ENFORCED, Admitted
 from cfs.fs.gateway.s3.auth.namespace import Namespace
 from cfs.fs.gateway.s3.minio.identities import Deployment
-from cfs.fs.gateway.s3.minio.objects import Copier, KeyCounts
+from cfs.fs.gateway.s3.minio.objects import Copier
 from cfs.fs.gateway.s3.minio.policies import (
     bucket_policy,
     is_generated,
     is_same,
     names_imported_keys,
 )
-from cfs.fs.gateway.s3.minio.source import Rejected, time_ms
+from cfs.fs.gateway.s3.minio.source import Rejected
 from cfs.fs.gateway.s3.objects.buckets import Buckets, Listed, is_bucket_name
 from cfs.fs.gateway.s3.objects.settings import (
     BucketConfiguration,
@@ -84,9 +84,7 @@ class BucketImport:
                 await self._replace(bucket, created_ms)
             await self._write(bucket, {"ownership": ENFORCED, **rights})
             await self._write(bucket, await self._settings(name))
-            counted, counted_ms = await self._count(name)
-            keys = await self._copier.copy_bucket(bucket, counted_ms)
-            self._report_unlisted(name, keys, counted)
+            await self._compare_count(name, await self._copier.copy_bucket(bucket))
             # Last, since a rule may act on a version whose newer or older ones are still missing.
             await self._write(bucket, {"expiry": await self._expiry(name)})
             await self._report_others(name)
@@ -134,7 +132,7 @@ class BucketImport:
 
     async def report_strangers(self) -> None:
         """Name the owner's other private buckets, if the imported policies apply to them."""
-        for listed in await self._present():
+        for listed in await self._present() if self._copier.has_users else ():
             is_copy = await self._mark_of(listed) == self._deployment.id.encode()
             if is_copy or listed.attr.uid != self._owner.uid:
                 continue
@@ -188,7 +186,7 @@ class BucketImport:
         if recorded is None and created_ms < bucket.attr.btime_ns // 1_000_000 + SKEW_MS:
             await self._files.setxattr(bucket.ino, CREATED, b"%d" % created_ms)
         elif recorded != b"%d" % created_ms:
-            await self._write(bucket, closed(bucket.name, self._deployment))
+            await self._write(bucket, closed(bucket.name, self._deployment, self._copier))
             return created_ms
         return None
 
@@ -200,7 +198,7 @@ class BucketImport:
         await self._write(
             bucket, {"lock": None, "versioning": ""} | await self._settings(bucket.name)
         )
-        await self._copier.copy_bucket(bucket, 0)
+        await self._copier.copy_bucket(bucket)
         if self._tally.counts.failures > failures:
             raise Refused(
                 "MinIO has made it again; its copy is closed to users until those keys are gone"
@@ -222,6 +220,12 @@ class BucketImport:
         except (S3Error, ValueError) as error:
             self._tally.fail(f"bucket {name}: its policy is left out, because {error}")
             return {"author": None, "policy": ""}
+        if anonymous_only and not self._copier.has_users:  # older gateways would apply it to keys
+            self._tally.omit(
+                f"the policy of bucket {name}, which has a Deny or names users; run cfs admin "
+                "upgrade finish, and repeat the command"
+            )
+            text = ""
         author = policy.signed(text, self._owner.uid, anonymous_only=anonymous_only)
         return {"author": author if text else None, "policy": text}
 
@@ -259,34 +263,18 @@ class BucketImport:
                     self._tally.omit(f"{where}: only its {', '.join(unknown)}")
         return rules
 
-    async def _count(self, name: str) -> tuple[int | None, int]:
-        """Return how many keys MinIO's scanner has found in a bucket, if known, and when."""
+    async def _compare_count(self, name: str, found: int) -> None:
+        """Fail if MinIO's scanner has seen more keys than the listing and the search."""
         try:
             usage = json.loads(await self._copier.ask(self._source.admin, "datausageinfo"))
             counted = (usage.get("bucketsUsageInfo") or {}).get(name, {}).get("objectsCount", 0)
-            return counted, time_ms(usage.get("lastUpdate", "")) if counted else 0
-        except (Rejected, S3Error, ValueError) as error:
+        except (Rejected, ValueError) as error:
             self._tally.omit(f"any objects that MinIO does not list; their count failed: {error}")
-            return None, 0
-
-    def _report_unlisted(self, name: str, keys: KeyCounts, counted: int | None) -> None:
-        """Compare a listing with the count of MinIO's scanner, which finds every key, but late."""
-        if counted is None:
             return
-        figures = f"bucket {name}: MinIO lists {keys.listed} keys, but counted {counted}"
-        hides = "it hides objects below the key of another; repeat the command later"
-        may_be_masked = counted > keys.listed - keys.newer
-        if counted > keys.listed:
-            self._tally.fail(f"{figures}. Either its count lags behind deletions, or {hides}")
-        elif may_be_masked and self._copier.delete:  # a live bucket's earlier passes would all fail
+        if counted > found:
             self._tally.fail(
-                f"{figures} before {keys.newer} of them were written. Either those have replaced "
-                f"objects, or {hides}"
-            )
-        elif may_be_masked or counted < keys.listed:
-            self._tally.omit(
-                f"bucket {name}: any objects that MinIO does not list, since it has not counted "
-                "them yet; repeat the command later"
+                f"bucket {name}: MinIO lists {found} keys, but counted {counted}. Either its count "
+                "lags behind deletions, or its listing is incomplete; repeat the command later"
             )
 
     async def _report_others(self, name: str) -> None:
@@ -304,11 +292,13 @@ class BucketImport:
                 omit(f"bucket {name}: its quota of {size} bytes; see cfs quota set")
 
 
-def closed(name: str, deployment: Deployment) -> dict[str, Any]:
+def closed(name: str, deployment: Deployment, copier: Copier) -> dict[str, Any]:
     """Return the settings of a copy that only root can use, and that no rule empties.
 
     The policies of users name buckets, and so would open the copy to those of a later namesake.
     """
+    if not copier.has_users:  # older gateways cannot read the condition
+        return {"author": None, "policy": "", "expiry": []}
     roots = {deployment.keys[0].user, "root"} - {user.name for user in deployment.users}
     denial = {
         "Effect": "Deny",

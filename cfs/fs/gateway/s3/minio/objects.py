@@ -7,9 +7,9 @@ that dies never leaves an older one current.
 
 A key that has a version which no import has stored was written in CFS, and is left alone.
 
-A listing is no evidence for a deletion: MinIO serves `a/b` beside an object `a`, but omits it.
-The copy of a key goes when MinIO answers that the key does not exist. The copy of one version goes
-when a listing of just its key has other versions, but not that one.
+A listing is no evidence for a deletion: MinIO serves `a/b` beside an object `a`, but omits it
+(`hidden`). The copy of a key goes when MinIO answers that the key does not exist. The copy of one
+version goes when a listing of just its key has other versions, but not that one.
 """
 
 from __future__ import annotations
@@ -19,15 +19,17 @@ import stat
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing, closing
 from functools import partial
-from typing import NamedTuple, TypeVar, TypeVarTuple
+from typing import TypeVar, TypeVarTuple
 
 import trio
 
+from cfs.core import levels
 from cfs.core.api.protection import UNPROTECTED
 from cfs.core.errors import CfsError, Corrupt, Refused
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.api.object_operations import parse_metadata
 from cfs.fs.gateway.s3.auth.admitted import Admitted
+from cfs.fs.gateway.s3.minio.hidden import Search
 from cfs.fs.gateway.s3.minio.source import Download, Rejected, Source, Version
 from cfs.fs.gateway.s3.minio.tally import Tally
 from cfs.fs.gateway.s3.objects import leftovers, locks
@@ -59,16 +61,9 @@ RETRY_S = 60.0
 """How long a request or a key is tried again while MinIO or the cluster does not answer."""
 PAUSE_S = 1.0
 _MD5 = re.compile(r"[0-9a-f]{32}")
+_MOVE = "Move that other object in MinIO, and delete all its versions"
 _T = TypeVar("_T")
 _Args = TypeVarTuple("_Args")
-
-
-class KeyCounts(NamedTuple):
-    """The keys in MinIO's listing of a bucket."""
-
-    listed: int
-    newer: int
-    """Those without a version that is as old as MinIO's own count."""
 
 
 class Copier:
@@ -92,36 +87,41 @@ class Copier:
         self._versions = Versions(self.tree, self._writer, clock, entropy)
         self._lister = Lister(self.tree)
 
+    @property
+    def has_users(self) -> bool:
+        """Whether the cluster's feature level has S3 users."""
+        return self.files.client.router.level() >= levels.S3_USERS
+
     async def ask(self, call: Callable[[*_Args], _T], *arguments: *_Args) -> _T:
         """Make a blocking call to MinIO, and repeat it while that cannot be reached."""
         attempt = partial(self._threads.run, call, *arguments)
         return await retry(attempt, pause_s=PAUSE_S, deadline=trio.current_time() + RETRY_S)
 
-    async def copy_bucket(self, bucket: Admitted, counted_ms: int) -> KeyCounts:
+    async def copy_bucket(self, bucket: Admitted) -> int:
         """Copy all keys, and count them. Raises CfsError if a listing fails.
 
-        `counted_ms` is the time of MinIO's own count. A key's failure goes to the tally.
+        A key's failure goes to the tally.
         """
         await leftovers.sweep(self.tree, bucket)  # of an interrupted pass
         send, receive = trio.open_memory_channel[tuple[bytes, list[Version] | None]](0)
-        listed = newer = 0
+        search = Search(lambda pattern: self.ask(self.source.inspect, bucket.name, pattern))
+        listed = 0
 
         async def work() -> None:
-            nonlocal listed, newer
+            nonlocal listed
             async for key, history in receive:
-                if history is not None:
-                    listed += 1
-                    newer += history[-1].modified_ns > counted_ms * 1_000_000
+                listed += history is not None
                 await self._try_key(bucket, key, history)
 
         async with open_tasks() as workers:
             for _ in range(CONCURRENCY):
                 workers.start_soon(work)
-            failure = await self._produce(bucket, send)
+            failure = await self._produce(bucket, send, search)
         await self.files.sync_names()
         if failure is not None:
             raise failure
-        return KeyCounts(listed, newer)
+        await self._copy_hidden(bucket, search)
+        return listed + len(search.found)
 
     async def empty_bucket(self, bucket: Admitted) -> None:
         """Remove the imported keys of a bucket that MinIO has removed. Raises CfsError."""
@@ -151,7 +151,10 @@ class Copier:
     # --- listing
 
     async def _produce(
-        self, bucket: Admitted, send: trio.MemorySendChannel[tuple[bytes, list[Version] | None]]
+        self,
+        bucket: Admitted,
+        send: trio.MemorySendChannel[tuple[bytes, list[Version] | None]],
+        search: Search,
     ) -> CfsError | None:
         """Send MinIO's keys with their versions, and those that only CFS lists with None."""
         histories, held_keys = self._histories(bucket, {}), self._held_keys(bucket)
@@ -165,12 +168,34 @@ class Copier:
                             await send.send((held, None))
                         held = await anext(held_keys, None)
                     await send.send((key, history))
+                    await search.add(key)
+                await search.finish()
                 while held is not None:
                     await send.send((held, None))
                     held = await anext(held_keys, None)
         except CfsError as error:
             return error
         return None
+
+    async def _copy_hidden(self, bucket: Admitted, search: Search) -> None:
+        """Copy the keys below others that MinIO lists when asked for them, and report the rest."""
+
+        async def copy(key: bytes) -> None:
+            if history := await self._history(bucket, key):
+                await self._try_key(bucket, key, history)
+            elif not await self.ask(self.source.is_gone, bucket.name, key):
+                self.tally.fail(
+                    f"bucket {bucket.name}: {key.decode(errors='replace')} cannot be copied, since "
+                    f"MinIO does not list it below the key of another object. {_MOVE}"
+                )
+
+        await run_all(copy, sorted(search.found), at_once=CONCURRENCY)
+        await self.files.sync_names()
+        if search.failure is not None:
+            self.tally.fail(
+                f"bucket {bucket.name}: objects below the key of another may be missing, because "
+                f"the search for them has stopped: {search.failure}"
+            )
 
     async def _histories(
         self, bucket: Admitted, first: dict[str, str]
@@ -262,8 +287,7 @@ class Copier:
         if not history and not await self.ask(self.source.is_gone, bucket.name, key):
             raise Refused(
                 "MinIO has it but does not list it, as happens below the key of another object; "
-                "its copy stays, and may be outdated. Move that other object in MinIO, and "
-                "delete all its versions"
+                f"its copy stays, and may be outdated. {_MOVE}"
             )
         kept = {origin_of(version_id or NULL) for version_id in self._ids(history)}
         for origin, held in sorted(unlisted.items(), key=lambda item: item[1].latest):

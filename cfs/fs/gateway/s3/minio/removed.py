@@ -63,7 +63,7 @@ class RemovedBuckets:
             or not await self._copier.ask(self._source.is_removed, listed.name)
         ):
             return None
-        for name, value in closed(listed.name, self._deployment).items():
+        for name, value in closed(listed.name, self._deployment, self._copier).items():
             await write_setting(self._files, bucket, name, value)
         return bucket
 

@@ -5,7 +5,9 @@ obstore, which `cfs.fs.bucket` uses, has no requests for versions, tags or bucke
 
 from __future__ import annotations
 
+import io
 import re
+import zipfile
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import closing
 from typing import NamedTuple, TypeVar, TypeVarTuple
@@ -13,6 +15,8 @@ from urllib.parse import parse_qsl, quote, unquote_to_bytes, urlencode, urlsplit
 
 from awscrt import auth
 from awscrt.http import HttpHeaders, HttpRequest
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from cfs.core.errors import Refused, Unavailable
 from cfs.fs.gateway.s3.protocol.documents import Tree, parse
@@ -25,6 +29,7 @@ TIMEOUT_S = 120.0
 DOCUMENT_BYTES_MAX = 64 << 20
 """More than a page of 1,000 versions with their metadata, or the export of 1,000 users."""
 PAGE_MAX = 1000
+_SEALED_BYTES = (16 << 10) + 16
 _DETAIL = r"<{0}>([^<]*)</{0}>|\"{0}\":\s*\"([^\"]*)\""
 """Matches a field of an error, which is XML in the S3 API and JSON in the admin API."""
 _T = TypeVar("_T")
@@ -112,6 +117,25 @@ class Source:
         """Return the answer to a request of the admin API."""
         with closing(self._open("GET", f"/minio/admin/v3/{name}", query)) as response:
             return response.read()
+
+    def inspect(self, bucket: str, pattern: str) -> set[str]:
+        """Return the paths in a bucket's directory that match a pattern, on any drive.
+
+        This is the request of `mc support inspect`. A directory's path ends with a slash.
+        """
+        try:
+            answer = self.admin("inspect-data", volume=bucket, file=pattern)
+            names = zipfile.ZipFile(io.BytesIO(_unsealed(answer))).namelist()
+        except Rejected as error:
+            if error.status == 501:  # its objects are plain files, so none is below another
+                return set()
+            raise
+        except (InvalidTag, ValueError, zipfile.BadZipFile):
+            raise Refused(f"{self.url} sends no list of files that can be read") from None
+        if "GetRawData-err.txt" in names:
+            raise Refused(f"{self.url} cannot read its drives")
+        path = re.compile(rf"/{re.escape(bucket)}/((?:[^/]+/){{{pattern.count('/')}}}[^/]+/?)\Z")
+        return {match[1] for match in map(path.search, names) if match}
 
     def buckets(self) -> list[str]:
         """Return the names of all buckets."""
@@ -257,6 +281,20 @@ def time_ms(text: str) -> int:
     if (date := read_iso_date(text)) is None:
         raise S3Error("MalformedXML", f"{text} is not a time")
     return round(date.timestamp() * 1000)
+
+
+def _unsealed(answer: bytes) -> bytes:
+    """Decrypt an answer: a version byte, the key, and the chunks of MinIO's `sio` stream."""
+    cipher, starts = AESGCM(answer[1:33]), range(33, len(answer), _SEALED_BYTES)
+    tag = cipher.encrypt(bytes(12), b"", None)
+    return b"".join(
+        cipher.decrypt(
+            bytes(8) + number.to_bytes(4, "little"),
+            answer[start : start + _SEALED_BYTES],
+            (b"\x80" if start == starts[-1] else b"\x00") + tag,
+        )
+        for number, start in enumerate(starts, 1)
+    )
 
 
 def _version(element: Tree) -> Version:

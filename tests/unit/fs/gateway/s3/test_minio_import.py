@@ -32,6 +32,7 @@ from cfs.net.system import SystemClock, SystemEntropy, TrioThreads
 from tests.unit.fs.gateway.s3.mounted import Mount
 from tests.unit.fs.gateway.s3.served import NUMBERS, ROOT, http_request
 from tests.unit.fs.gateway.s3.temporary import allow
+from tests.unit.fs.gateway.s3.test_minio_hidden import drive_of, matching
 
 
 class FakeSource:
@@ -59,8 +60,12 @@ class FakeSource:
     def admin(self, name, **_):
         listed = {one.key for one in self.stored if one.id not in self.unlisted | self.skipped}
         counts = {self.name: {"objectsCount": len(listed)}} | self.usage
-        usage = {"bucketsUsageInfo": counts, "lastUpdate": "1970-01-01T00:00:10.123456789Z"}
-        return json.dumps(usage if name == "datausageinfo" else {})
+        return json.dumps({"bucketsUsageInfo": counts} if name == "datausageinfo" else {})
+
+    def inspect(self, _bucket, pattern):
+        if fault := self.faults.get("inspect"):
+            raise fault
+        return matching(drive_of(one.key.decode() for one in self.stored), pattern)
 
     def creation_times(self):
         return {self.name: self.created_ms}
@@ -169,8 +174,8 @@ def test_a_copy_is_deleted_only_when_minio_says_that_it_is_gone(moved):
 @pytest.mark.parametrize(
     ("counted", "message", "failures"),
     [
-        (0, "has not counted", 0),
-        (1, "has not counted", 0),
+        (0, "", 0),
+        (1, "", 0),
         (2, "", 0),
         (3, "lists 2 keys, but counted 3", 1),
     ],
@@ -186,16 +191,24 @@ def test_a_bucket_with_more_keys_than_its_listing_fails(moved, counted, message,
     )
 
 
-def test_a_new_key_does_not_make_up_for_a_hidden_one(moved):
-    moved.minio.add(b"a", b"upper")
-    moved.minio.add(b"a", b"a later version", time_s=20)
-    assert moved.run(delete=True)[1] == []
-    moved.minio.add(b"new", b"since the count", time_s=20)
-    moved.minio.usage[moved.bucket] = {"objectsCount": 2}
+def test_a_hidden_key_is_copied_or_named_although_minio_has_not_counted_it(moved):
+    minio = moved.minio
+    _, child, deeper = (minio.add(key, key) for key in (b"a", b"a/b", b"a/c/d"))
+    minio.unlisted, minio.skipped = {child.id}, {deeper.id}
     counts, (message,) = moved.run()
-    assert (counts.failures, "has not counted" in message) == (0, True)
-    counts, (message,) = moved.run(delete=True)
-    assert (counts.failures, "counted 2 before 1 of them" in message) == (1, True)
+    assert (counts.failures, moved.contents()) == (1, [b"a", b"a/c/d"])
+    assert message.startswith(f"bucket {moved.bucket}: a/b cannot be copied")
+    minio.stored.remove(child)
+    assert moved.run(delete=True)[1] == []
+    assert moved.contents() == [b"a", b"a/c/d"]
+
+
+def test_a_pass_that_cannot_search_for_hidden_keys_copies_the_others_and_fails(moved):
+    moved.minio.add(b"a", b"a")
+    moved.minio.faults["inspect"] = Rejected("denied by a proxy", 403)
+    counts, (message,) = moved.run()
+    assert (counts.failures, moved.contents()) == (1, [b"a"])
+    assert message.endswith("the search for them has stopped: denied by a proxy")
 
 
 @pytest.mark.parametrize("is_of_1_2", [False, True])
