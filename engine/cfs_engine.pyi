@@ -65,8 +65,14 @@ class Reader:
     def use_disk_cache(self, prefix: str) -> None:
         """Look for each range in the file named `prefix` plus its segment id in hexadecimal."""
     def disk_activity(self) -> DiskActivity: ...
-    def submit(self, ticket: int, parts: Sequence[tuple[object, int, int]]) -> bool:
-        """Start fetching each (extent, start, stop in its chunk), or return False."""
+    def submit(
+        self, ticket: int, parts: Sequence[tuple[object, int, int]], into: memoryview | None = None
+    ) -> bool:
+        """Start fetching each (extent, start, stop in its chunk), or return False.
+
+        `into` has the size of all parts and receives them, so the completion's list is empty. It
+        must not be used before the completion, nor after a failure.
+        """
     def completions(self) -> list[tuple[int, list[bytes] | None]]:
         """Return the tickets of finished fetches, with their plaintext unless they failed."""
     def report(self) -> ReadReport: ...

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from cfs_engine import VolumeKey
 
 SWITCH = "CFS_ENGINE"
-INTERFACE = 11
+INTERFACE = 12
 """The version of the engine's interface. Raise it here and in `lib.rs` when that changes."""
 REMEDY = "pip install the cfs_engine wheel of this release, then restart the nodes and remount"
 

@@ -32,7 +32,8 @@ impl Lent {
     #[allow(unsafe_code)]
     pub fn contents(&mut self) -> &mut [u8] {
         // SAFETY: `new` has checked the buffer, which cannot be freed or resized while it is lent.
-        // The FUSE session ends an intake before it uses its buffers again.
+        // The FUSE session ends an intake before it uses its buffers again, and a stream of reads
+        // waits for a fetch's completion.
         unsafe { std::slice::from_raw_parts_mut(self.0.buf_ptr().cast(), self.0.len_bytes()) }
     }
 }

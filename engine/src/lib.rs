@@ -27,7 +27,7 @@ mod write;
 use pyo3::prelude::*;
 
 /// Must equal `cfs.net.native.INTERFACE`.
-const INTERFACE: u32 = 11;
+const INTERFACE: u32 = 12;
 
 #[pymodule]
 fn cfs_engine(module: &Bound<'_, PyModule>) -> PyResult<()> {

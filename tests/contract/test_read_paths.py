@@ -19,8 +19,10 @@ from cfs.core.api.store import DeleteSegments, GetFragment, PutFragment
 from cfs.core.api.volumes import DEFAULT_SCOPE, WHOLE_CLUSTER, Limits, Scope
 from cfs.core.errors import Corrupt, NotFound
 from cfs.core.meta.extents import extent_of
+from cfs.fs.client import range_reader
 from cfs.fs.data.cache_directory import CacheDirectory
 from cfs.fs.data.disk_cache import DiskCache
+from cfs.fs.data.fetcher import UNCACHED_READ_BYTES
 from cfs.net import native
 from cfs.net.certificates import Authority
 from cfs.net.histogram import BOUNDS_S
@@ -92,6 +94,46 @@ def test_both_paths_fill_read_and_repair_one_disk_cache(
         assert (await read(storage, first)).hit_bytes == cached.hit_bytes
 
     monkeypatch.setattr("cfs.fs.data.disk_cache.READ_TIMEOUT_S", TIMEOUT_S)
+    run(test)
+
+
+def test_the_engine_fills_a_buffer_with_any_range_or_says_that_it_has_not(run):
+    async def read(fetcher, extents, at, length):
+        into = memoryview(bytearray(b"?" * length))
+        if (fetch := fetcher.start_read(extents, at, into)) is None:
+            return None
+        await fetch.done.wait()
+        return None if fetch.plains is None else bytes(into)
+
+    async def test(storage):
+        fetcher, rng = storage.fetcher("engine"), random.Random(3)
+        for length in (1, 40_000, 300_000, range_reader.PIECE_BYTES) * 5:
+            at = rng.randrange(len(DATA) - length)
+            while (data := await read(fetcher, storage.extents, at, length)) is None:  # noqa: ASYNC110
+                await trio.sleep(0.1)  # on a stalled machine the engine may time out
+            assert data == DATA[at : at + length]
+        part = storage.extents[0], 0, 10
+        for size in (9, 11):
+            assert fetcher.native.start([part], memoryview(bytearray(size))) is None
+        assert await read(storage.fetcher("python"), storage.extents, 0, 10) is None
+        storage.damage(0)
+        assert await read(fetcher, storage.extents, 10, 300_000) is None
+
+    run(test)
+
+
+def test_a_range_that_is_read_again_soon_goes_through_the_cache(run):
+    async def test(storage):
+        fetcher = storage.fetcher("engine")
+        fetcher._cache_bytes_max = 2 * UNCACHED_READ_BYTES
+
+        def starts(at):
+            return fetcher.start_read(storage.extents, at, memoryview(bytearray(9))) is not None
+
+        assert [starts(at) for at in (0, 0, 1, 2, 2, 0)] == [True, False, True, True, False, True]
+        await fetcher.read(storage.extents, 0, 9)
+        assert not starts(3)
+
     run(test)
 
 

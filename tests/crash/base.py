@@ -18,13 +18,13 @@ from typing import Any
 import trio
 
 from cfs.core import levels
-from cfs.core.api.meta import Store
+from cfs.core.api.meta import Create, Store
 from cfs.core.ids import Ino, shard_of
 from cfs.core.root import commands
 from cfs.fs.client.files import Files
 from tests.crash import points
 from tests.crash.observer import Observer
-from tests.crash.table import BAR, FOO, Op, data_of
+from tests.crash.table import BAR, EARLY_BYTES, FOO, Op, data_of
 from tests.sim.cluster import Cluster, Shape
 from tests.sim.trace import Trace
 
@@ -186,7 +186,7 @@ class BaseCluster:
                 parent, name = await self._parent(files, args[0])
                 ino = await files.whole_files.new_number(parent)
                 store = Store(parent=parent, name=name, ino=ino, mode=0o644, uid=0, gid=0)
-                await files.whole_files.store(store, data_of(number, args[1]))
+                await _store(files, store, data_of(number, args[1]))
             case "truncate":
                 attr = await files.walk(self.path(args[0]))
                 await files.setattr(attr.ino, size=args[1])
@@ -257,3 +257,14 @@ class BaseCluster:
         for path, (_, ino, _) in sorted(names.items()):
             first.setdefault(ino, path)
         return {p: (kind, first[ino], links) for p, (kind, ino, links) in names.items()}, data
+
+
+async def _store(files: Files, op: Store, data: bytes) -> None:
+    """Store a whole file. The longest is uploaded ahead of its operation, as a large object is."""
+    whole, new = files.whole_files, Create(parent=op.parent, name=op.name, mode=0, uid=0, gid=0)
+    upload = await whole.begin(len(data), new) if len(data) >= EARLY_BYTES else None
+    if upload is not None:
+        async with whole.uploading(upload):
+            upload.data[:] = data
+            await whole.received(upload, len(data))
+    await whole.store(op, upload or data)

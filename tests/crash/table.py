@@ -21,6 +21,8 @@ from tests.crash.model import Refused, Tree
 
 FOO = bytes(i * 7 % 251 for i in range(3_000))
 BAR = bytes((i * i + i // 251) % 253 for i in range(40_000))
+EARLY_BYTES = 80_000
+"""The size of the stored file that is uploaded ahead of its operation."""
 SYNCS = frozenset({"fsync", "fdatasync", "fsyncdir", "sync"})
 
 
@@ -93,7 +95,7 @@ TABLE: dict[str, tuple[tuple[str | int, ...], ...]] = {
         ("A/new", "B/hard"),
         ("B", "A/new"),
     ),
-    "store": (("A/new", 900), ("A/foo", 70_000)),
+    "store": (("A/new", 900), ("A/foo", 70_000), ("A/bar", EARLY_BYTES)),
     "symlink": (("A/new",), ("B/new",)),
     "mkdir": (("A/new",), ("B/new",)),
     "rmdir": (("B",), ("A/new",)),

@@ -10,8 +10,11 @@ attributes      setattr, extended attributes and statfs
 description     attributes of many files at once, for S3 object listings
 sorted_names    a large directory in the order of S3 keys
 contents        opening, writing, syncing and closing files
-whole_files     stores a small file with one operation
+whole_files     stores a new file with one operation
+early_upload    uploads the data of such a file while it arrives
+buffer_pool     the reused memory of these uploads, and of long reads
 reader          reading files, and readahead
+range_reader    reads a long range past the chunk cache
 loans           lends the extents of open files to the native engine
 bursts          lets the native engine append to a file's fsync journal
 journal_links   the connections on which the engine sends journal records

@@ -38,6 +38,7 @@ from cfs.fs.client.names import Names
 from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.fs.client.paths import Paths
 from cfs.fs.client.ports import Fetches, Kernel, MapView, Uploads
+from cfs.fs.client.range_reader import RangeReader
 from cfs.fs.client.ranges import Ranges
 from cfs.fs.client.reader import Reader
 from cfs.fs.client.receive_buffer import ReceiveBuffer, SlabSlice
@@ -110,6 +111,7 @@ class Files:
         retention = self.retention = Protections(client, names)
         attributes = self.attributes = Attributes(client, names, locks, snapshots, retention)
         reader = self._reader = Reader(client, names, handles, snapshots)
+        self.range_reader = RangeReader(reader, names, handles)
         contents = Contents(client, names, attributes, handles, locks, reader, retention)
         self._contents = contents
         self._ranges = Ranges(client, names, contents, reader, snapshots)

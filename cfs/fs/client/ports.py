@@ -14,6 +14,7 @@ from cfs.core.api.meta import Extent, Held
 from cfs.core.api.session import LossReport
 from cfs.fs.client.leases.in_flight import MutationObserver
 from cfs.fs.data.disk_cache import DiskCache
+from cfs.fs.data.native_reader import Fetch
 from cfs.fs.data.source import Feed, Run
 
 
@@ -103,6 +104,10 @@ class Fetches(Protocol):
 
     def is_cold(self, extents: Sequence[Extent]) -> bool:
         """Return whether all extents are chunks that are neither cached nor being fetched."""
+        ...
+
+    def start_read(self, extents: Sequence[Extent], offset: int, into: memoryview) -> Fetch | None:
+        """Start to fill a buffer from `offset` on, past the cache; None if `read` must do it."""
         ...
 
     async def prefetch(self, extents: Sequence[Extent]) -> None:

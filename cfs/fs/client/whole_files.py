@@ -1,4 +1,4 @@
-"""Stores a small file that is complete in memory, with one operation of its shard (`meta.Store`).
+"""Stores a file that is complete in memory, with one operation of its shard (`meta.Store`).
 
 Nothing is buffered or acknowledged early, and the new file gets no lease. A refusal therefore
 concerns only its caller. The directory's delegation is still worth having: it shows which names are
@@ -8,7 +8,8 @@ free, and keeps the directory's attributes usable while such operations are in f
 from __future__ import annotations
 
 import errno
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 
 from msgspec.structs import replace
 
@@ -17,10 +18,19 @@ from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Extent
 from cfs.core.errors import Condemned, FsError, NoSpace
 from cfs.core.ids import Ino, shard_of
+from cfs.fs.client.buffer_pool import BufferPool
 from cfs.fs.client.client import Client
+from cfs.fs.client.early_upload import EarlyUpload
 from cfs.fs.client.names import Names
 from cfs.fs.client.numbers import check_not_snapshot
 from cfs.fs.data.source import Run
+from cfs.net.caches import cache_limit
+from cfs.net.tasks import open_tasks
+
+FILE_BYTES_MAX = 64 << 20
+"""The largest file. Its operation has at most 1,024 extents, or about 150 KB."""
+BUFFER_BYTES_MAX = cache_limit(128 << 20)
+"""The memory for the data of all early uploads."""
 
 
 class WholeFiles:
@@ -29,6 +39,7 @@ class WholeFiles:
     def __init__(self, client: Client, names: Names) -> None:
         self._client = client
         self._names = names
+        self._buffers = BufferPool(BUFFER_BYTES_MAX, lambda: client.nursery)
 
     @property
     def available(self) -> bool:
@@ -44,28 +55,73 @@ class WholeFiles:
             await client.delegations.reserve(shard, client.deadline())
         return ino
 
-    async def store(self, op: meta.Store, data: bytes) -> Attr:
-        """Upload the data of a file, and store the file; it is durable on return.
+    async def begin(self, size: int, new: meta.Create) -> EarlyUpload | None:
+        """Return the upload for a large file like `new`, or None if it must be written instead.
+
+        That is so without memory for it, and under a quota, which a write meets before its data is
+        stored.
+        """
+        if not self.available or size > FILE_BYTES_MAX:
+            return None
+        check_not_snapshot(new.parent)
+        client, shard = self._client, shard_of(Ino(new.parent))
+        directory = await self._names.getattr(new.parent)
+        await client.quotas.fetch_limits(shard, client.deadline())
+        if not client.quotas.may_create(shard, directory, new):
+            return None
+        data = self._buffers.take(size)
+        return None if data is None else EarlyUpload(client, data, directory)
+
+    @asynccontextmanager
+    async def uploading(self, upload: EarlyUpload) -> AsyncIterator[None]:
+        """Upload the data that the block passes to `received`; it is durable afterwards.
+
+        Raises ENOSPC, EDQUOT.
+        """
+        try:
+            async with open_tasks() as tasks:
+                tasks.start_soon(upload.run)
+                yield
+        except NoSpace:
+            self._client.space.refused(upload.directory.storage_class)
+            raise
+
+    async def received(self, upload: EarlyUpload, count: int) -> None:
+        """Admit the next bytes of an upload's buffer. Raises ENOSPC, EDQUOT."""
+        await self._admit(count, upload.directory)
+        upload.arrived(count)
+
+    async def store(self, op: meta.Store, contents: bytes | EarlyUpload) -> Attr:
+        """Store a file, after its data unless that is uploaded already; it is durable on return.
 
         Raises ENOSPC, EDQUOT, and as `meta.Store`.
         """
         client, directory = self._client, await self._names.getattr(op.parent)
-        if data:
-            await self._admit(len(data), directory)
+        extents: Sequence[Extent] | None = None
+        if isinstance(contents, EarlyUpload):
+            data: bytes | memoryview = contents.data
+            if _place(contents.directory) == _place(directory):
+                extents = contents.extents
+        else:
+            data = contents
+        count = len(data) if extents is None else 0
+        if count:
+            await self._admit(count, directory)
         avoid: tuple[bytes, ...] = ()
         while True:
             try:
-                extents = await self._upload(data, directory, avoid)
+                if extents is None:
+                    extents = await self._upload(data, directory, avoid)
                 attr = await self._names.store(replace(op, extents=tuple(extents)))
             except Condemned as error:
-                avoid += tuple(error.detail.get("segments", ()))
+                avoid, extents = (*avoid, *error.detail.get("segments", ())), None
                 client.uploads.forget(avoid)
             except NoSpace:
                 client.space.refused(directory.storage_class)
                 raise
             else:
-                client.space.stored(len(data))
-                client.volume_space.stored(directory.volume, len(data))
+                client.space.stored(count)
+                client.volume_space.stored(directory.volume, count)
                 return attr
 
     async def _admit(self, count: int, directory: Attr) -> None:
@@ -83,7 +139,7 @@ class WholeFiles:
             raise FsError(errno.ENOSPC)
 
     async def _upload(
-        self, data: bytes, directory: Attr, avoid: tuple[bytes, ...]
+        self, data: bytes | memoryview, directory: Attr, avoid: tuple[bytes, ...]
     ) -> Sequence[Extent]:
         uploads = self._client.uploads
         if len(data) <= self._client.limits.inline_awaited:
@@ -95,3 +151,8 @@ class WholeFiles:
             volume=directory.volume,
         )
         return extents
+
+
+def _place(directory: Attr) -> tuple[int, str]:
+    """Return what a directory decides about the segments of its new files."""
+    return directory.volume, directory.storage_class

@@ -27,7 +27,7 @@ from cfs.fs.data.disk_cache import DiskCache
 from cfs.fs.data.fragment_client import Buffer, FragmentClient
 from cfs.fs.data.fragments import Fragments, ReadCounters, Segment
 from cfs.fs.data.missing import MissingReporter
-from cfs.fs.data.native_reader import NativeReader
+from cfs.fs.data.native_reader import Fetch, NativeReader
 from cfs.fs.data.nodes import Nodes
 from cfs.net.ports import Calls, Threads
 from cfs.net.tasks import open_tasks
@@ -44,6 +44,8 @@ WARMUP_RANGES = 8
 """Concurrent range reads of all warmups together, in addition to those of readers."""
 ENTRY_BYTES = 200
 """The memory of a cached chunk beside its plaintext, which dominates for tiny files."""
+UNCACHED_READ_BYTES = 3 << 19
+"""The usual size of a read past the cache."""
 _OFFLOAD_BYTES = 256 << 10
 """Decrypting up to this much (one maximal chunk, 0.15 ms) is cheaper than using a thread."""
 _OFFLOAD_BYTES_FEW_CORES = 4 << 20
@@ -111,6 +113,8 @@ class Fetcher:
         self.cache_hits = 0
         self.cache_misses = 0
         self._flights: dict[bytes, _Flight] = {}
+        self._uncached: OrderedDict[tuple[bytes, int], None] = OrderedDict()
+        """Where the recent reads of `start_read` began: a chunk, and an offset in it."""
         self._ranges = self._fragments.slots = trio.CapacityLimiter(RANGES_IN_FLIGHT)
         self._warmups = trio.Semaphore(WARMUP_RANGES)
 
@@ -159,6 +163,30 @@ class Fetcher:
             if (key := _key(extent)) in self._cache or key in self._flights:
                 return False
         return True
+
+    def start_read(self, extents: Sequence[Extent], offset: int, into: memoryview) -> Fetch | None:
+        """Let the engine fill a buffer from `offset` on, past the cache; None if `read` must.
+
+        A range that is read again while the cache could still have held it is left to `read`, so
+        popular data is cached, and data that is read once displaces nothing.
+        """
+        if self.native is None:
+            return None
+        used, end = _overlapping(extents, offset, len(into)), offset + len(into)
+        if not self.is_cold(used) or not self._has_keys(used):
+            return None
+        parts = [
+            (e, e.skip + max(0, offset - e.offset), e.skip + min(e.length, end - e.offset))
+            for e in used
+        ]
+        start = _key(used[0]), parts[0][1]
+        if start in self._uncached or (fetch := self.native.start(parts, into)) is None:
+            return None
+        self.cache_misses += len(parts)
+        self._uncached[start] = None
+        if len(self._uncached) > self._cache_bytes_max // UNCACHED_READ_BYTES:
+            self._uncached.popitem(last=False)
+        return fetch
 
     async def prefetch(self, extents: Sequence[Extent]) -> None:
         """Prefetch the chunks of these extents, up to the size of the cache.

@@ -41,7 +41,9 @@ Part = tuple[Extent, int, int]
 
 
 @dataclass(slots=True)
-class _Fetch:
+class Fetch:
+    """A fetch in the engine. When it is `done`, `plains` is None if it has failed."""
+
     done: trio.Event = field(default_factory=trio.Event)
     plains: list[bytes] | None = None
 
@@ -69,7 +71,7 @@ class NativeReader:
         self._map: ClusterMap | None = None
         self._is_slow = False
         self._tickets = itertools.count()
-        self._fetches: dict[int, _Fetch] = {}
+        self._fetches: dict[int, Fetch] = {}
         self._logged_at = -math.inf
 
     async def run(self) -> None:
@@ -112,18 +114,27 @@ class NativeReader:
 
     async def read(self, parts: Sequence[Part]) -> list[bytes] | None:
         """Return the verified plaintext of each part, or None if Python must read them."""
-        self.share_keys()
         plains: list[bytes] = []
         for batch in _batches(parts):
-            ticket = next(self._tickets)
-            if len(self._fetches) >= FETCHES_MAX or not self.engine.submit(ticket, batch):
+            if (fetch := self.start(batch)) is None:
                 return None
-            fetch = self._fetches[ticket] = _Fetch()
             await fetch.done.wait()
             if fetch.plains is None:
                 return None
             plains += fetch.plains
         return plains
+
+    def start(self, parts: Sequence[Part], into: memoryview | None = None) -> Fetch | None:
+        """Start one fetch, or return None if Python must read the parts.
+
+        `into` has the size of all parts. It holds their plaintext once the fetch has succeeded.
+        """
+        self.share_keys()
+        ticket = next(self._tickets)
+        if len(self._fetches) >= FETCHES_MAX or not self.engine.submit(ticket, parts, into):
+            return None
+        fetch = self._fetches[ticket] = Fetch()
+        return fetch
 
     def collect(self) -> None:
         """Add the engine's recent work to the statistics, and log its failures."""

@@ -224,6 +224,7 @@ class Connection:
                 await self.stream.send(piece)
                 if chunked and len(piece):
                     await self.stream.send(b"\r\n")
+                del piece  # its buffer can take another piece
         if chunked:
             await self.stream.send(b"0\r\n\r\n")
         assert not left, "the response is shorter than its declared length"

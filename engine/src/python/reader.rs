@@ -66,7 +66,18 @@ impl Reader {
         self.inner.fetcher.disk.get().map(DiskCache::take_activity).unwrap_or_default()
     }
 
-    fn submit(&self, ticket: u64, parts: Vec<(Bound<'_, PyAny>, i64, i64)>) -> bool {
+    #[pyo3(signature = (ticket, parts, into = None))]
+    fn submit(
+        &self,
+        ticket: u64,
+        parts: Vec<(Bound<'_, PyAny>, i64, i64)>,
+        into: Option<PyBuffer<u8>>,
+    ) -> PyResult<bool> {
+        let size = into.as_ref().map(PyBuffer::len_bytes);
+        let into = into.map(Lent::new).transpose()?;
+        let fits = |parts: &Vec<Part>| {
+            size.is_none_or(|size| size == parts.iter().map(|part| part.range.len()).sum::<usize>())
+        };
         let part_of = |(extent, start, stop): &(_, i64, i64)| {
             let range = usize::try_from(*start).ok()?..usize::try_from(*stop).ok()?;
             let chunk = chunk_of(extent)?;
@@ -74,13 +85,13 @@ impl Reader {
         };
         let submit = || {
             let parts: Option<_> = parts.iter().map(part_of).collect();
-            Ok(parts.is_some_and(|parts| self.inner.submit(ticket, parts)))
+            Ok(parts.filter(fits).is_some_and(|parts| self.inner.submit(ticket, parts, into)))
         };
-        contain(submit).unwrap_or(false)
+        Ok(contain(submit).unwrap_or(false))
     }
 
     fn completions(&self) -> Vec<Completion> {
-        self.inner.completions.take()
+        self.inner.completions.take().into_iter().map(|(completion, _)| completion).collect()
     }
 
     fn now(&self) -> f64 {

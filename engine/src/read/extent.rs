@@ -42,18 +42,16 @@ impl Chunk {
         at + stored.start..at + stored.end
     }
 
-    /// Verify and decrypt the bytes of `stored_range`, which are overwritten.
+    /// Verify the bytes of `stored_range`, which are overwritten, and decrypt them into `out`.
     pub fn decode(
         &self,
         keys: &Keys,
         stored: &mut [u8],
         plain: &Range<usize>,
-    ) -> io::Result<Vec<u8>> {
-        let mut out = vec![0; plain.len()];
-        match self.format.decode(keys, plain.clone(), stored, &mut out) {
-            Ok(()) => Ok(out),
-            Err(_) => Err(io::Error::new(ErrorKind::InvalidData, "a chunk failed verification")),
-        }
+        out: &mut [u8],
+    ) -> io::Result<()> {
+        let decoded = self.format.decode(keys, plain.clone(), stored, out);
+        decoded.map_err(|_| io::Error::new(ErrorKind::InvalidData, "a chunk failed verification"))
     }
 }
 

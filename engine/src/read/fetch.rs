@@ -2,6 +2,7 @@
 //!
 //! Nothing is reconstructed or retried: any error leaves the whole read to Python.
 
+use std::cell::RefCell;
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
@@ -30,6 +31,11 @@ const PARTS_MAX: usize = 1024;
 /// How long Python reads a segment that was absent or damaged.
 const RETRY_SEGMENT: Duration = Duration::from_secs(10);
 const FAILED_SEGMENTS_MAX: usize = 4096;
+
+thread_local! {
+    /// Receives each fetch of a thread. New memory would have to be zeroed, and often faulted in.
+    static CIPHERTEXT: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+}
 
 /// A range of a chunk's plaintext.
 pub struct Part {
@@ -70,54 +76,60 @@ impl Fetcher {
         spans_of(parts).is_ok_and(|spans| spans.iter().all(|span| self.route(span).is_ok()))
     }
 
-    /// Return the verified plaintext of each part, and the segment ranges that nodes supplied.
-    pub fn fetch(&self, parts: &[Part]) -> io::Result<(Vec<Vec<u8>>, Vec<Span>)> {
+    /// Fill `outs` with the verified plaintext of each part. Return the ranges that nodes supplied.
+    pub fn fetch(&self, parts: &[Part], outs: &mut [&mut [u8]]) -> io::Result<Vec<Span>> {
         failpoint::FETCH.pass();
         let disk = self.disk.get();
-        let mut plains = vec![Vec::new(); parts.len()];
         let mut spans = spans_of(parts)?;
         if let Some(disk) = disk {
             spans.retain(|span| {
-                let decode = |stored: &mut [u8]| self.decode(span, parts, stored);
-                let Some(mut decoded) = disk.read(&span.segment.id, &span.range, decode) else {
-                    return true;
-                };
-                plains[span.parts.clone()].swap_with_slice(&mut decoded);
-                false
+                let decode = |stored: &mut [u8]| self.decode(span, parts, stored, outs);
+                disk.read(&span.segment.id, &span.range, decode).is_none()
             });
         }
-        let mut buffers: Vec<_> = spans.iter().map(|span| vec![0; span.range.len()]).collect();
-        self.download(spans.iter().zip(&mut buffers))?;
-        for (span, stored) in spans.iter().zip(&mut buffers) {
-            let copies = disk.map(|_| ciphertext_of(span, parts, stored)); // decoding overwrites it
-            let decoded = self.decode(span, parts, stored);
-            let mut decoded = decoded.map_err(|error| self.fail(&span.segment.id, &error))?;
-            plains[span.parts.clone()].swap_with_slice(&mut decoded);
-            if let Some((disk, copies)) = disk.zip(copies) {
-                disk.offer(copies);
+        CIPHERTEXT.with_borrow_mut(|memory| {
+            let lengths = || spans.iter().map(|span| span.range.len());
+            memory.resize(memory.len().max(lengths().sum()), 0);
+            let mut buffers = divide(memory, lengths());
+            self.download(spans.iter().zip(buffers.iter_mut().map(|buffer| &mut **buffer)))?;
+            for (span, stored) in spans.iter().zip(buffers) {
+                // Decoding overwrites the ciphertext.
+                let copies = disk.map(|_| ciphertext_of(span, parts, stored));
+                let decoded = self.decode(span, parts, stored, outs);
+                decoded.map_err(|error| self.fail(&span.segment.id, &error))?;
+                if let Some((disk, copies)) = disk.zip(copies) {
+                    disk.offer(copies);
+                }
             }
-        }
-        Ok((plains, spans))
+            io::Result::Ok(())
+        })?;
+        Ok(spans)
     }
 
-    fn decode(&self, span: &Span, parts: &[Part], stored: &mut [u8]) -> io::Result<Vec<Vec<u8>>> {
-        let decode = |Part { chunk, range }: &Part| {
+    fn decode(
+        &self,
+        span: &Span,
+        parts: &[Part],
+        stored: &mut [u8],
+        outs: &mut [&mut [u8]],
+    ) -> io::Result<()> {
+        span.parts.clone().try_for_each(|number| {
+            let Part { chunk, range } = &parts[number];
             let keys = self.keys.read().get(&chunk.key_version).cloned();
             let keys = keys.ok_or_else(|| io::Error::other("its key is not loaded"))?;
             let at = chunk.stored_range(range);
-            chunk.decode(&keys, &mut stored[at.start - span.range.start..][..at.len()], range)
-        };
-        parts[span.parts.clone()].iter().map(decode).collect()
+            let stored = &mut stored[at.start - span.range.start..][..at.len()];
+            chunk.decode(&keys, stored, range, outs[number])
+        })
     }
 
     /// Fill each buffer with the ciphertext of its span.
     fn download<'a>(
         &self,
-        spans: impl Iterator<Item = (&'a Span, &'a mut Vec<u8>)>,
+        spans: impl Iterator<Item = (&'a Span, &'a mut [u8])>,
     ) -> io::Result<()> {
         let mut gets = Vec::new();
-        for (span, buffer) in spans {
-            let mut rest = buffer.as_mut_slice();
+        for (span, mut rest) in spans {
             for (request, nodes) in self.route(span)? {
                 let out;
                 (out, rest) = rest.split_at_mut(request.length as usize);
@@ -206,6 +218,16 @@ impl Fetcher {
         let id = u128::from_be_bytes(*segment);
         io::Error::new(error.kind(), format!("segment {id:032x}: {error}"))
     }
+}
+
+/// Cut consecutive buffers of these lengths from the start of `memory`.
+pub fn divide(mut memory: &mut [u8], lengths: impl Iterator<Item = usize>) -> Vec<&mut [u8]> {
+    let cut = |length| {
+        let first;
+        (first, memory) = std::mem::take(&mut memory).split_at_mut(length);
+        first
+    };
+    lengths.map(cut).collect()
 }
 
 /// Copy the ciphertext of a span's parts, without the gaps between them, which no tag covers.

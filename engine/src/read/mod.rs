@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::buffer::Lent;
 use crate::events::Events;
 use crate::latency::Served;
 use crate::net::nodes::Nodes;
@@ -25,7 +26,7 @@ use crate::net::protocol::ALPN;
 use crate::net::trust::Trust;
 use crate::pool::{Pool, contain};
 use extent::{ChunkKey, Extent};
-use fetch::{Fetcher, Part};
+use fetch::{Fetcher, Part, divide};
 use readahead::{BLOCK_BYTES, Buffer, Source};
 use tables::{Table, Tables};
 
@@ -54,7 +55,8 @@ pub struct Reader {
     pub fetcher: Fetcher,
     pub tables: Tables,
     pub pool: Pool,
-    pub completions: Events<Completion>,
+    /// A lent buffer comes back too, because only a thread with the GIL can release it.
+    pub completions: Events<(Completion, Option<Lent>)>,
     buffer: Buffer,
     report: Mutex<Option<Report>>,
 }
@@ -72,9 +74,20 @@ impl Reader {
     }
 
     /// Start a fetch, unless it is certain to fail. Python limits how many are in flight.
-    pub fn submit(self: &Arc<Self>, ticket: u64, parts: Vec<Part>) -> bool {
+    ///
+    /// With `into`, the parts are written there one after the other, and the completion has none.
+    pub fn submit(self: &Arc<Self>, ticket: u64, parts: Vec<Part>, mut into: Option<Lent>) -> bool {
         let (reader, accepted) = (self.clone(), self.fetcher.accepts(&parts));
-        let job = move || reader.completions.post((ticket, reader.fetch(&parts).ok()));
+        let job = move || {
+            let plains = match &mut into {
+                Some(lent) => {
+                    let lengths = parts.iter().map(|part| part.range.len());
+                    reader.fetch_into(&parts, divide(lent.contents(), lengths)).map(|()| Vec::new())
+                }
+                None => reader.fetch(&parts),
+            };
+            reader.completions.post(((ticket, plains.ok()), into));
+        };
         accepted && self.pool.run(job).is_ok()
     }
 
@@ -179,9 +192,15 @@ impl Reader {
     }
 
     fn fetch(&self, parts: &[Part]) -> io::Result<Vec<Vec<u8>>> {
-        let result = contain(|| self.fetcher.fetch(parts));
+        let mut plains: Vec<_> = parts.iter().map(|part| vec![0; part.range.len()]).collect();
+        self.fetch_into(parts, plains.iter_mut().map(Vec::as_mut_slice).collect())?;
+        Ok(plains)
+    }
+
+    fn fetch_into(&self, parts: &[Part], mut outs: Vec<&mut [u8]>) -> io::Result<()> {
+        let result = contain(|| self.fetcher.fetch(parts, &mut outs));
         self.note(|report| match &result {
-            Ok((_, spans)) => {
+            Ok(spans) => {
                 for span in spans {
                     report.fetches += 1;
                     report.fetched_bytes += span.range.len();
@@ -194,7 +213,7 @@ impl Reader {
                 }
             }
         });
-        result.map(|(plains, _)| plains)
+        result.map(drop)
     }
 }
 

@@ -36,6 +36,7 @@ from cfs.core.place.capacity import Capacity
 from cfs.core.raft.message import Config
 from cfs.fs.client.files import Files
 from cfs.fs.client.limits import Limits
+from cfs.fs.data.native_reader import Fetch
 from cfs.fs.meta.service import MetaService
 from cfs.fs.meta.shard import quota_share
 from cfs.fs.meta.shard.leader import ShardLeader
@@ -221,7 +222,8 @@ class Data:
         self.fail: list[CfsError] = []
         self.count = 0
         self.session = 900
-        self.prefetched = self._sent_bytes = 0
+        self.fail_reads: list[bool] = []
+        self.prefetched = self.started_bytes = self._sent_bytes = 0
 
     def has_key(self, volume: int) -> bool:
         return True
@@ -325,6 +327,22 @@ class Data:
                 out += plain[start : start + high - low]
         assert len(out) == length, (len(out), length, extents)
         return bytes(out)
+
+    def start_read(self, extents: Any, offset: int, into: memoryview) -> Fetch | None:
+        """Fill a buffer a little later, as the engine does, or spoil it if `fail_reads` says so."""
+        if any(extent.kind != ExtentKind.CHUNK for extent in extents):
+            return None
+        fetch, fails = Fetch(), bool(self.fail_reads) and self.fail_reads.pop(0)
+
+        async def fill() -> None:
+            await trio.sleep(0.002)
+            into[:] = b"?" * len(into) if fails else self.cached(extents, offset, len(into))
+            fetch.plains = None if fails else []
+            fetch.done.set()
+
+        self.started_bytes += len(into)
+        trio.lowlevel.spawn_system_task(fill)
+        return fetch
 
     disk = None
 

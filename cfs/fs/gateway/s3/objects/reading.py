@@ -125,13 +125,15 @@ async def _pieces(files: Files, attr: Attr, principal: Principal, span: Span) ->
     try:
         yield b""
         at = span.start
-        while at < span.stop:
-            data = await files.read(handle, at, min(PIECE_BYTES, span.stop - at))
+        async with aclosing(files.range_reader.read(handle, at, span.stop)) as pieces:
+            async for data in pieces:
+                await check_unchanged(files, attr)
+                at += len(data)
+                yield data
+                del data  # its buffer can take another piece
+        if at < span.stop:
             await check_unchanged(files, attr)
-            if not data:
-                raise FsError(errno.EIO, "the file was truncated while it was read")
-            yield data
-            at += len(data)
+            raise FsError(errno.EIO, "the file was truncated while it was read")
     finally:
         with trio.CancelScope(shield=True):
             await files.release(handle)

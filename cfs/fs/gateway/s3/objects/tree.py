@@ -57,8 +57,6 @@ class Location(NamedTuple):
 
     New files go elsewhere.
     """
-    discards: bool = False
-    """Whether `keep` may delete a version."""
 
 
 class Destination(NamedTuple):
@@ -87,6 +85,8 @@ class Destination(NamedTuple):
     """Callback that applies Object Lock once the file is durable under its name."""
     modified_ns: int | None = None
     """The modification time of an imported object."""
+    discards: bool = False
+    """Whether the location's `keep` may delete a version."""
 
 
 class ObjectFile(NamedTuple):

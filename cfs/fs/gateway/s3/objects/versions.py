@@ -192,12 +192,13 @@ class Versions:
             if bucket.trail is not None:  # a body can take hours, and belongs at its key
                 bucket.trail.found.clear()
             location = await self._tree.prepare_location(bucket, key)
-            discards = versioning == SUSPENDED
-            return location._replace(keep=keep, discards=discards) if versioning else location
+            return location._replace(keep=keep) if versioning else location
 
-        tree = self._tree
         return Destination(
-            find, partial(tree.near, bucket, key), partial(tree.clean_up, bucket, key)
+            find,
+            partial(self._tree.near, bucket, key),
+            partial(self._tree.clean_up, bucket, key),
+            discards=versioning == SUSPENDED,
         )
 
     async def _keep(self, bucket: Bucket, key: bytes, attr: Attr, versioning: str) -> None:

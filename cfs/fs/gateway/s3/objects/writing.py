@@ -1,9 +1,10 @@
 """Stores S3 objects atomically and durably.
 
-A small body is read and verified before anything changes. One operation of the shard then stores
-it under its name. Below level 13, and in the few cases that `_one_operation` lists, a
-temporary file is written and renamed instead. A large body is written to an unnamed file. Its
-parent directories are created, and the file is linked, only once the body is complete and verified.
+A body is read and verified before anything changes. One operation of the shard then stores it under
+its name; the data of a large one is uploaded while it arrives. Below level 13, and in the few cases
+that `_one_operation` lists, a temporary file is written and renamed instead. A large body that
+cannot stay in memory is written to an unnamed file. Its parent directories are created, and the
+file is linked, only once the body is complete and verified.
 A failed request removes those directories again. `leftovers` covers a gateway crash between these
 steps.
 """
@@ -19,10 +20,11 @@ from typing import NamedTuple
 import trio
 from msgspec.structs import replace
 
-from cfs.core.api.meta import Attr, Store
+from cfs.core.api.meta import Attr, Create, Store
 from cfs.core.errors import CfsError, FsError, suppress_errno
 from cfs.core.ids import Ino, shard_of
 from cfs.core.meta import access, protection
+from cfs.fs.client.early_upload import EarlyUpload
 from cfs.fs.client.files import Files
 from cfs.fs.client.names import RENAME_NOREPLACE
 from cfs.fs.client.receive_buffer import ReceiveBuffer
@@ -50,7 +52,7 @@ from cfs.net.keyed_locks import KeyedLocks
 from cfs.net.ports import Entropy, Threads
 
 SMALL_BYTES = 1 << 20
-"""Largest S3 upload body, in bytes, that is buffered in memory instead of streamed."""
+"""Largest S3 upload body, in bytes, that is read whole before any of it is uploaded."""
 PIECE_BYTES = 1 << 20
 OBJECT_BYTES_MAX = 5 << 40
 
@@ -90,6 +92,9 @@ class Writer:
         if length is not None and length <= SMALL_BYTES:
             data = await payload.read(SMALL_BYTES)
             return await self.put_bytes(destination, data, summed(metadata, payload), conditions)
+        if length is not None and (upload := await self._begin(destination, length, conditions)):
+            await self._receive_whole(payload, upload)
+            return await self.put_bytes(destination, upload, summed(metadata, payload), conditions)
 
         async def fill(handle: int) -> ObjectMetadata:
             await self.receive(payload, handle)
@@ -100,19 +105,20 @@ class Writer:
     async def put_bytes(
         self,
         destination: Destination,
-        data: bytes,
+        data: bytes | EarlyUpload,
         metadata: ObjectMetadata,
         conditions: Mapping[str, str],
     ) -> Stored:
-        """Store a small object."""
+        """Store an object that is in memory."""
 
         async def store(location: Location, existing: Attr | None) -> Stored:
             op = await self._one_operation(destination, location, existing, conditions)
             if op is not None:
                 return await self._put_whole(op, data, metadata)
+            body = data.data if isinstance(data, EarlyUpload) else data
             async with self._unfinished.name(location.parent) as name:
                 return await self._put_bytes(
-                    destination, location, name, existing, data, metadata, conditions
+                    destination, location, name, existing, body, metadata, conditions
                 )
 
         return await self._store_retrying(destination, conditions, store)
@@ -146,10 +152,9 @@ class Writer:
         existing: Attr | None,
         conditions: Mapping[str, str],
     ) -> Store | None:
-        """Return the operation that stores a small object, without its contents, if one can."""
+        """Return the operation that stores an object, without its contents, if one can."""
         files, parent = self._files, location.parent
-        # An operation meets the quotas last, when a discarded version would be gone already.
-        if destination.prepare is not None or location.discards or not files.whole_files.available:
+        if not self._may_store_whole(destination):
             return None
         try:
             kept_as = None if location.keep is None else await location.keep(existing)
@@ -174,7 +179,14 @@ class Writer:
             caller=location.caller,
         )
 
-    async def _put_whole(self, op: Store, data: bytes, metadata: ObjectMetadata) -> Stored:
+    def _may_store_whole(self, destination: Destination) -> bool:
+        # An operation meets the quotas last, when a discarded version would be gone already.
+        is_plain = destination.prepare is None and not destination.discards
+        return is_plain and self._files.whole_files.available
+
+    async def _put_whole(
+        self, op: Store, data: bytes | EarlyUpload, metadata: ObjectMetadata
+    ) -> Stored:
         metadata.ino, metadata.version = op.ino, 1 + bool(data)
         op = replace(op, xattrs=(*op.xattrs, (XATTR, metadata.encoded())))
         try:
@@ -195,7 +207,7 @@ class Writer:
         location: Location,
         name: bytes,
         existing: Attr | None,
-        data: bytes,
+        data: bytes | memoryview,
         metadata: ObjectMetadata,
         conditions: Mapping[str, str],
     ) -> Stored:
@@ -215,8 +227,8 @@ class Writer:
             raise _moved(error) from None
         try:
             await self._prepare(destination, location, attr, existing)
-            if data:
-                await files.write(handle, 0, data)
+            for at in range(0, len(data), PIECE_BYTES):
+                await files.write(handle, at, bytes(data[at : at + PIECE_BYTES]))
             await self._date(destination, attr)
             metadata.ino, metadata.version = attr.ino, attr.data_version + bool(data)
             await files.setxattr(attr.ino, XATTR, metadata.encoded())
@@ -349,6 +361,30 @@ class Writer:
         return existing
 
     # --- bodies
+
+    async def _begin(
+        self, destination: Destination, length: int, conditions: Mapping[str, str]
+    ) -> EarlyUpload | None:
+        """Check a large object before its body is read; return its upload, if it can have one."""
+
+        async def begin() -> EarlyUpload | None:
+            location = await (destination.near or destination.find)()
+            await self._check(location, conditions)
+            owner = location.owner
+            new = Create(parent=location.parent, name=b"", mode=0, uid=owner.uid, gid=owner.gid)
+            return await self._files.whole_files.begin(length, new)
+
+        return await retry_on_enoent(begin) if self._may_store_whole(destination) else None
+
+    async def _receive_whole(self, payload: Payload, upload: EarlyUpload) -> None:
+        """Read a body into an upload; checked and durable on return. Raises S3Error."""
+        whole_files = self._files.whole_files
+        async with whole_files.uploading(upload), self._checks.of(payload) as check:
+            while (at := payload.received) < len(upload.data):
+                count = await _fill(payload, upload.data[at : at + PIECE_BYTES])
+                await check.throttle()
+                await whole_files.received(upload, count)
+            await payload.expect_end()
 
     async def receive(self, payload: Payload, handle: int) -> None:
         """Write a body to an open file; checked and durable on return. Raises S3Error."""

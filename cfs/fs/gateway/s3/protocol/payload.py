@@ -164,6 +164,11 @@ class Payload:
             self.due.append(lambda: self._take(taken, chunk))
         return count
 
+    async def expect_end(self) -> None:
+        """Read what follows the declared length of a body. Raises S3Error if that has data."""
+        if await self.receive_into(memoryview(bytearray(1))):
+            raise S3Error("IncompleteBody", f"the body has more than {self.length} bytes")
+
     async def read(self, max_bytes: int) -> bytes:
         """Read and verify the entire body. Raises S3Error, also if it exceeds the size limit."""
         if (self.length or 0) > max_bytes:

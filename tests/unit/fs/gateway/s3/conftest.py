@@ -3,6 +3,7 @@
 import pytest
 
 from cfs.core import levels
+from cfs.fs.client import whole_files
 from tests.unit.fs.gateway.s3.served import NUMBERS, serve
 from tests.unit.fs.gateway.s3.users import serve_users
 
@@ -22,6 +23,19 @@ def s3(served):
 def users():
     with serve_users() as running:
         yield running
+
+
+@pytest.fixture
+def unnamed(monkeypatch):
+    """Make every large body go through an unnamed file, as one does that cannot stay in memory."""
+    monkeypatch.setattr(whole_files, "FILE_BYTES_MAX", 0)
+
+
+@pytest.fixture(params=["in memory", "unnamed"])
+def both_uploads(request):
+    """Run a test with each way to store a large body."""
+    if request.param == "unnamed":
+        request.getfixturevalue("unnamed")
 
 
 @pytest.fixture

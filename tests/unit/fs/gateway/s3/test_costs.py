@@ -1,6 +1,7 @@
-"""The metadata requests of small objects."""
+"""The metadata requests of objects."""
 
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -36,9 +37,9 @@ def calls_of(served, request):
     ]
 
 
-@pytest.mark.parametrize("size", [0, 8192, 256 << 10])
+@pytest.mark.parametrize("size", [0, 8192, 256 << 10, 9 << 20])
 @pytest.mark.parametrize("kind", ["new", "replacing", "versioned", "conditional"])
-def test_a_small_put_is_one_operation(gateway, kind, size):
+def test_a_put_is_one_operation(gateway, kind, size):
     (served, s3), bucket = gateway, f"{kind}-{size}"
     s3.create_bucket(Bucket=bucket)
     if kind == "versioned":
@@ -53,6 +54,17 @@ def test_a_small_put_is_one_operation(gateway, kind, size):
         key = f"{number}" if kind == "new" else "key"
         calls = calls_of(served, put)
     assert calls == (["Store"] if kind == "new" else ["meta.lookup", "Store"])
+
+
+def test_a_part_is_one_operation(gateway):
+    served, s3 = gateway
+    target = {"Bucket": "parts", "Key": "key"}
+    s3.create_bucket(Bucket="parts")
+    target["UploadId"] = s3.create_multipart_upload(**target)["UploadId"]
+    for number in range(1, 4):
+        part = partial(s3.upload_part, **target, PartNumber=number, Body=bytes(8 << 20))
+        calls = calls_of(served, part)
+    assert calls == ["Store"]
 
 
 def test_a_first_head_is_one_request_and_a_listing_takes_no_leases(gateway):

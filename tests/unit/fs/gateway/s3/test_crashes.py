@@ -18,6 +18,7 @@ from botocore.exceptions import ClientError
 
 from cfs.core.api import meta
 from cfs.core.errors import Unavailable
+from cfs.fs.client import whole_files
 from cfs.fs.gateway.s3.objects.writing import SMALL_BYTES
 from tests.unit.fs.gateway.s3.conftest import NUMBERS
 from tests.unit.fs.gateway.s3.served import BOTH_LAYOUTS, Served
@@ -58,6 +59,18 @@ def replace(s3: Any, target: dict[str, str]) -> Scenario:
 def replace_long(s3: Any, target: dict[str, str]) -> Scenario:
     s3.put_object(**target, Body=b"old")
     return put_long(s3, target)._replace(before=b"old")
+
+
+def unnamed(story: Callable[..., Scenario]) -> Callable[..., Scenario]:
+    """Make a story's long body go through an unnamed file."""
+
+    def changed(s3: Any, target: dict[str, str]) -> Scenario:
+        scenario = story(s3, target)
+        without_memory = mock.patch.object(whole_files, "FILE_BYTES_MAX", 0)
+        return scenario._replace(request=without_memory(scenario.request))
+
+    changed.__name__ = f"{story.__name__}_unnamed"
+    return changed
 
 
 def remove(s3: Any, target: dict[str, str]) -> Scenario:
@@ -167,6 +180,8 @@ def empty_later(s3: Any, served: Served, bucket: str) -> None:
         put_long,
         replace,
         replace_long,
+        unnamed(put_long),
+        unnamed(replace_long),
         remove,
         replace_versioned,
         remove_versioned,

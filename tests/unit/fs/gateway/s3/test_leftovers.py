@@ -51,6 +51,7 @@ def leave(served: Served, path: str, directories: list[bytes], file: bytes = b""
 
 @KEYS
 @SIZES
+@pytest.mark.usefixtures("both_uploads")
 @pytest.mark.parametrize(
     ("headers", "code"),
     [
@@ -96,6 +97,7 @@ def test_a_condition_that_fails_leaves_nothing(s3, served, bucket, size, key) ->
 
 @KEYS
 @SIZES
+@pytest.mark.usefixtures("both_uploads")
 def test_a_failed_create_or_link_leaves_nothing(s3, served, bucket, size, key) -> None:
     full = mock.AsyncMock(side_effect=FsError(errno.EDQUOT))
     files = served.gateway.expiry._files
@@ -107,9 +109,14 @@ def test_a_failed_create_or_link_leaves_nothing(s3, served, bucket, size, key) -
     assert names_in(served, f"/{bucket}") == []
 
 
-def test_directories_for_a_large_object_are_created_after_its_body(s3, served, bucket) -> None:
+@pytest.mark.parametrize("step", ["received", "fsync"])
+def test_directories_for_a_large_object_are_created_after_its_body(
+    s3, served, bucket, request, step
+) -> None:
+    if step == "fsync":
+        request.getfixturevalue("unnamed")
     seen: list[Any] = []
-    with before(served, "fsync", lambda: seen.append(names_in(served, f"/{bucket}"))):
+    with before(served, step, lambda: seen.append(names_in(served, f"/{bucket}"))):
         s3.put_object(Bucket=bucket, Key="d/e/a", Body=bytes(SMALL_BYTES + 1))
     assert (seen, keys_of(s3, bucket)) == ([[]], ["d/e/a"])
 

@@ -12,6 +12,7 @@ from botocore.exceptions import BotoCoreError
 
 from cfs.core.errors import FsError
 from cfs.core.meta import acl
+from cfs.fs.client import range_reader
 from cfs.fs.gateway.s3.objects import reading
 from cfs.fs.gateway.s3.objects.writing import SMALL_BYTES
 from tests.unit.fs.gateway.s3.mounted import Mount
@@ -257,6 +258,7 @@ def test_names_that_are_not_utf_8_have_keys_of_their_own(s3, bucket, mount) -> N
 
 def test_a_download_is_one_version_or_fails(s3, served, bucket, mount, monkeypatch) -> None:
     monkeypatch.setattr(reading, "PIECE_BYTES", 4)
+    monkeypatch.setattr(range_reader, "READ_BYTES", 4)
     mount.write("short", b"AAAA")
     mount.write("long", b"A" * 8)
     with before(served, "read", lambda: mount.write("short", b"BBBB")):

@@ -31,7 +31,9 @@ STEPS_BACK = pytest.mark.parametrize("step", ["link", "rename"])
 def owner_of(served: Served, operation: str) -> Any:
     """Return the object through which the gateway calls a file operation."""
     files = served.gateway.expiry._files
-    return files.whole_files if operation == "store" else files
+    if operation == "read":
+        return files._reader
+    return files.whole_files if operation in {"begin", "received", "store"} else files
 
 
 @contextmanager
@@ -182,6 +184,7 @@ def test_a_restored_version_is_no_longer_noncurrent(s3, served, here, three) -> 
     assert versions_of(s3, here["Bucket"]) == [("d/k", three[1], True, False)]
 
 
+@pytest.mark.usefixtures("unnamed")
 @pytest.mark.parametrize(
     ("operation", "key", "size"),
     [
@@ -222,6 +225,15 @@ def test_a_delete_precondition_applies_to_the_object_actually_deleted(s3, served
     assert body_of(s3, **here) == b"new"
 
 
+@pytest.mark.parametrize("operation", ["begin|create_unnamed", "store|link"])
+def test_a_large_object_outlasts_the_removal_of_its_directory(s3, served, here, operation) -> None:
+    s3.put_object(**here)
+    with before(served, operation, lambda: s3.delete_object(**here)):
+        s3.put_object(Bucket=here["Bucket"], Key="d/long", Body=bytes(2 << 20))
+    assert keys_of(s3, here["Bucket"]) == ["d/long"]
+
+
+@pytest.mark.usefixtures("unnamed")
 def test_a_delete_spares_an_upload_in_the_same_directory(s3, served, here) -> None:
     def remove() -> None:
         s3.delete_object(**here)
