@@ -8,6 +8,7 @@ tasks         concurrent tasks that raise one error instead of a group
 keyed_locks   locks that exist only while they are used
 retry         repeats a call until it succeeds, or until a listing ends
 periodic      the loop that runs periodic background workers
+activity      lets those workers rest while their process is idle
 supervision   keeps the failure of a background task from ending its node
 workers       the status of the background workers of a process
 native        access to the optional native engine

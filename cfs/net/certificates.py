@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime as dt
+import functools
 import ipaddress
 import re
 from collections.abc import Sequence
@@ -104,6 +105,7 @@ def _scope_of(query: str) -> Scope:
     return Scope(int(tenant[1]), tenant=True)
 
 
+@functools.lru_cache(maxsize=8)  # every process looks at its own certificate all the time
 def subject_of(certificate: bytes) -> Subject:
     """Read a cluster member's identity from its certificate, in DER or PEM format.
 

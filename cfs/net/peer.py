@@ -63,6 +63,8 @@ PROGRESS = 1
 """The request number of a PONG that reports progress. Older releases take it for a plain one."""
 DEADLINE_S_MAX = 4_000_000
 """The longest deadline that a frame header can carry; longer ones are capped."""
+RELAX_S = 0.25
+"""How often at most a reply postpones the next check of deadlines, at the cost of a timer."""
 GATHER_CALLS = 4
 """The number of RPCs in flight from which requests are coalesced to save system calls."""
 
@@ -134,6 +136,7 @@ class Peer:
         self._greeted = False
         self._nursery: trio.Nursery | None = None
         self._watch_scope = trio.CancelScope()
+        self._relax_at = 0.0
 
     # --- calling ---------------------------------------------------------------------------------
 
@@ -510,13 +513,20 @@ class Peer:
         if deadline < self._watch_scope.deadline:  # noqa: PLR1730 - setting it costs a heap operation
             self._watch_scope.deadline = deadline
 
+    def _relax_watch(self) -> None:
+        """Spare a rarely used connection the check that an answered call has scheduled."""
+        self._relax_at = self._receiver.last_heard + RELAX_S
+        self._watch_scope.deadline = self._next_check()
+
+    def _next_check(self) -> float:
+        next_poll = self._silence.next_poll(*self._silent_since())
+        return min(next_poll, self._calls.earliest_deadline, self._serving.earliest_deadline)
+
     async def _watch(self) -> None:
         """Expire overdue calls and handlers, ping a silent peer, and disconnect a dead one."""
         calls = self._calls
         while self._error is None:
-            next_poll = self._silence.next_poll(*self._silent_since())
-            due = min(next_poll, calls.earliest_deadline, self._serving.earliest_deadline)
-            self._watch_scope = trio.CancelScope(deadline=due)
+            self._watch_scope = trio.CancelScope(deadline=self._next_check())
             with self._watch_scope as scope:
                 await trio.sleep_forever()
             now = trio.current_time()
@@ -595,6 +605,8 @@ class Peer:
             call = self._calls.forget(header.request)
             if call is not None:  # else cancelled or expired while the reply was in flight
                 self._accept(call, message, payload)
+                if call.began >= self._relax_at and not len(self._calls):
+                    self._relax_watch()
         elif kind in (_REQUEST, _ONEWAY):
             self._serving.start(nursery, header, message, payload)
         elif kind == _ERROR:

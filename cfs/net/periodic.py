@@ -6,22 +6,28 @@ needs progress and must survive a leader change is a job instead (`cfs.fs.root.r
 Protocol timers (Raft ticks, heartbeats, lease renewals) and event-driven tasks keep their own time.
 
 Waking the event loop costs more than most steps do. So the pauses of a process end together, on a
-grid of times (`next_poll_at`), and one wake-up serves many workers.
+grid of times (`next_poll_at`), and one wake-up serves many workers. While the process is idle
+(`cfs.net.activity`), a worker may rest instead of polling. That requires that every event which
+gives it work is noted, and that it does not rest while it waits for some time to pass.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
 from typing import NoReturn
 
 import trio
 
 from cfs.core.errors import CfsError, Retryable
+from cfs.net.activity import current_activity
 from cfs.net.log import LOG
 from cfs.net.workers import Worker, listed
 
 REPEAT_LOG_S = 60.0
 """The time after which an unchanged error of a worker is logged again."""
+REST_S = 8.0
+"""The longest rest. A change that is no event, such as that of a clock, is seen after this time."""
 _GRIDS_S = (1.0, 0.5, 0.25)
 """The spacings of the times at which pauses end. Powers of two make those times exact."""
 
@@ -45,12 +51,37 @@ async def until_next_poll(interval_s: float) -> None:
     await trio.sleep_until(next_poll_at(interval_s))
 
 
+def pause_or_rest(
+    interval_s: float, *, rests: bool | Callable[[], bool] = True, rest_s: float = REST_S
+) -> AbstractContextManager[object]:
+    """End a block at `next_poll_at`; in an idle process, at the next event or within `rest_s`.
+
+    `rests` tells whether the worker has nothing pending. Earlier events may not count, so check
+    for work first, without an await.
+    """
+    activity = current_activity()
+    if rests and activity.is_idle and (rests is True or rests()):
+        now = trio.current_time()
+        return activity.resting(now - now % rest_s + rest_s)
+    return trio.move_on_at(next_poll_at(interval_s))
+
+
+async def until_due(
+    interval_s: float, *, rests: bool | Callable[[], bool] = True, rest_s: float = REST_S
+) -> None:
+    """Sleep for as long as `pause_or_rest` allows."""
+    with pause_or_rest(interval_s, rests=rests, rest_s=rest_s):
+        await trio.sleep_forever()
+
+
 async def run_periodically(
     step: Callable[[], Awaitable[object]],
     interval_s: float | Callable[[], float],
     *,
     failure_event: str = "",
     wait_first: bool = False,
+    rests: bool | Callable[[], bool] = False,
+    rest_s: float = REST_S,
     retry_s: float | None = None,
     tolerate: tuple[type[Exception], ...] = (CfsError,),
     worker: Worker | None = None,
@@ -59,7 +90,8 @@ async def run_periodically(
     """Run `step` until cancelled, with a pause of `interval_s` after each run.
 
     A fixed interval may end early, as `next_poll_at` describes. An interval that a function
-    computes, the pause of `wait_first` and `retry_s` last their full time.
+    computes, the pause of `wait_first` and `retry_s` last their full time. `rests` lets a worker
+    with a fixed interval rest after a successful step, as in `pause_or_rest`.
 
     An error listed in `tolerate` is logged as `failure_event` and kept in `worker.last_error` until
     a step succeeds; `retry_s` then replaces the interval. Any other error ends the loop, as does
@@ -70,10 +102,12 @@ async def run_periodically(
     """
     interval = interval_s if callable(interval_s) else lambda: interval_s
     logged, logged_at = "", 0.0
+    activity = current_activity()
     with listed(worker):
         if wait_first:
             await trio.sleep(interval())
         while True:
+            events = activity.count
             try:
                 await step()
             except tolerate as error:
@@ -93,4 +127,5 @@ async def run_periodically(
             elif callable(interval_s):
                 await trio.sleep(interval_s())
             else:
-                await until_next_poll(interval_s)
+                has_seen_all = not failure and events == activity.count
+                await until_due(interval_s, rests=has_seen_all and rests, rest_s=rest_s)

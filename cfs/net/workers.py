@@ -15,6 +15,7 @@ from contextvars import ContextVar
 import trio
 
 from cfs.core.api.workers import WorkerStatus
+from cfs.net.activity import Activity, note_activity
 
 FAILURES_MIN = 3
 """The number of consecutive failures from which a worker counts as failing repeatedly."""
@@ -44,6 +45,8 @@ class Worker:
 
     @last_error.setter
     def last_error(self, error: str) -> None:
+        if error or self._error:
+            note_activity()  # so that the next heartbeat leaves soon
         if error and not self._error:
             self._failing_since = trio.current_time()
         self._error, self._failures = error, self._failures + 1 if error else 0
@@ -67,23 +70,30 @@ class Worker:
 
 
 class Workers:
-    """The workers that one process runs."""
+    """The workers that one process runs. Without an `activity` they never rest."""
 
-    def __init__(self, node: str) -> None:
+    def __init__(self, node: str, activity: Activity | None = None) -> None:
+        self._activity = activity
         self._node = node
         self.running: Counter[Worker] = Counter()
 
     def adopt(self) -> None:
         """List the workers of the calling task, and of all tasks that it starts from now on."""
         _CURRENT.set(self)
+        if self._activity is not None:
+            self._activity.adopt()
 
     def statuses(self) -> list[WorkerStatus]:
         """Return one status for each name: that of the worker that has failed the longest."""
         worst: dict[str, WorkerStatus] = {}
         for worker in self.running:
-            status = worker.status(self._node)
-            other = worst.get(worker.name, status)
-            worst[worker.name] = max(other, status, key=lambda s: (s.failing_s, bool(s.last_error)))
+            if (other := worst.get(worker.name)) is None:
+                worst[worker.name] = worker.status(self._node)
+            elif worker.last_error:
+                status = worker.status(self._node)
+                worst[worker.name] = max(
+                    other, status, key=lambda s: (s.failing_s, bool(s.last_error))
+                )
         return [worst[name] for name in sorted(worst)]
 
 

@@ -115,6 +115,11 @@ class View:
         progress = self._leadership.peers.get(peer) if self._leadership is not None else None
         return progress.match_index if progress is not None else 0
 
+    @property
+    def has_peers(self) -> bool:
+        """Whether this replica is a leader that replicates to others, including departing ones."""
+        return self._leadership is not None and bool(self._leadership.peers)
+
     def has_heard(self, peer: int, *, within_ms: int) -> bool:
         """Return whether this replica is the leader and heard from `peer` within the interval."""
         progress = self._leadership.peers.get(peer) if self._leadership is not None else None

@@ -61,6 +61,11 @@ class Latency:
                 self._waited_s[kind] = self._waited_s.get(kind, 0.0) + seconds
 
     @property
+    def has_calls(self) -> bool:
+        """Whether any call is waiting."""
+        return any(self._calls.values())
+
+    @property
     def is_suspect(self) -> bool:
         """Whether a recent sync was slow, so that more syncs should be timed."""
         self._expire()

@@ -52,7 +52,11 @@ class ServedVolumes:
                 await self._refresh()
 
         await run_periodically(
-            step, POLL_S, worker=Worker("gateway-volumes"), failure_event="volumes_not_fetched"
+            step,
+            POLL_S,
+            rests=lambda: epoch() == self._epoch,
+            worker=Worker("gateway-volumes"),
+            failure_event="volumes_not_fetched",
         )
 
     async def _refresh(self) -> None:

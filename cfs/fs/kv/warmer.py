@@ -54,6 +54,7 @@ class Warmer:
         await run_periodically(
             self._poll,
             POLL_S,
+            rests=True,
             tolerate=(OSError,),
             worker=Worker("page-cache"),
             failure_event="database_not_cached",

@@ -1,13 +1,15 @@
 """Sends this node's liveness and statistics to the cluster leader once or twice a second.
 
+An idle node sends one heartbeat a second, and another as soon as anything happens.
+
 A node whose software is too old for the cluster's feature level exits, because its peers no longer
 accept its connections. So does a process that the leader finds to be a copy of a running node.
 """
 
 from __future__ import annotations
 
+import mmap
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from pathlib import Path
 from typing import Any, Protocol
 
 import trio
@@ -23,12 +25,14 @@ from cfs.fs.membership.incarnation import ThisIncarnation
 from cfs.fs.membership.leader import RootLeader
 from cfs.fs.membership.view import ClusterView
 from cfs.net import native
+from cfs.net.activity import current_activity, note_activity
 from cfs.net.log import LOG
 from cfs.net.peer import Peer
 from cfs.net.ports import WallClock
 from cfs.net.system import SystemClock
 
 PERIOD_S = 0.5
+IDLE_PERIOD_S = 1.0
 MANY_NODES = 100
 """The cluster size above which nodes send half as many heartbeats, to spare the leader."""
 TIMEOUT_S = 2.0
@@ -113,6 +117,7 @@ class HeartbeatSender:
         Raises Newer if the cluster's feature level is too high for this software, and Excluded.
         """
         task_status.started()
+        activity = current_activity()
         due = self._last_reply_at = trio.current_time()
         while True:
             reply: HeartbeatReply | None = None
@@ -123,21 +128,24 @@ class HeartbeatSender:
                     ROOT_HEARTBEAT, request, timeout_s=TIMEOUT_S, attempt_s=ATTEMPT_S
                 )
                 self._view.on_epoch(reply.epoch)
+                self._view.note_reached(self._view.root_leader)
                 self._learn_time(request, reply, trio.current_time() - sent_at)
-                self._view.avoid_leaders = frozenset(reply.avoid_leaders)
+                if (avoided := frozenset(reply.avoid_leaders)) != self._view.avoid_leaders:
+                    self._view.avoid_leaders = avoided
+                    note_activity()
                 self._view.lock_grace_s = reply.lock_grace_s
                 self._view.silent_session_s = reply.silent_session_s
                 self._on_reply()
             except (CfsError, OSError) as error:
                 self._on_failure(error)
-            due = max(due + period_s(len(self._view.map.nodes)), trio.current_time())
-            if (incarnation := self._incarnation) is None:
-                await trio.sleep_until(due)
-                continue
-            incarnation.answered(reply)
-            with trio.move_on_at(due):
-                await incarnation.first_write()
-                due = trio.current_time()
+            rests = reply is not None and activity.is_idle
+            period = IDLE_PERIOD_S if rests else period_s(len(self._view.map.nodes))
+            due = max(due - due % period + period, trio.current_time())  # with the pollers
+            if self._incarnation is not None:
+                self._incarnation.answered(reply)
+            with activity.resting(due) if rests else trio.move_on_at(due):
+                await (self._incarnation.first_write if self._incarnation else trio.sleep_forever)()
+            due = min(due, trio.current_time())
 
     @property
     def is_rejected(self) -> bool:
@@ -257,8 +265,7 @@ def load_of(number: int, group: Any) -> GroupLoad:
 
 
 def rss_anon_bytes() -> int:
-    """Return this process's anonymous memory in bytes, or 0 if /proc does not report it."""
-    for line in Path("/proc/self/status").read_bytes().split(b"\n"):
-        if line.startswith(b"RssAnon:"):
-            return int(line.split()[1]) * 1024
-    return 0
+    """Return this process's anonymous memory in bytes, which /proc calls RssAnon."""
+    with open("/proc/self/statm", "rb", buffering=0) as file:  # noqa: PTH123 - a third of the cost
+        _, resident, shared, *_ = file.read(256).split()
+    return (int(resident) - int(shared)) * mmap.PAGESIZE

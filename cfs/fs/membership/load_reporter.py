@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from typing import NoReturn
 
 import trio
@@ -19,7 +20,7 @@ from cfs.fs.membership.heartbeat import ATTEMPT_S, TIMEOUT_S, period_s
 from cfs.fs.membership.leader import RootLeader
 from cfs.fs.membership.view import ClusterView
 from cfs.net.meter import Meter
-from cfs.net.periodic import next_poll_at, run_periodically
+from cfs.net.periodic import pause_or_rest, run_periodically
 from cfs.net.workers import Worker
 
 IDLE_S = 1.0
@@ -74,13 +75,18 @@ class LoadReporter:
 
     async def _step(self) -> None:
         while not self._meter.active.is_set() and not self._is_due():
-            with trio.move_on_at(next_poll_at(IDLE_S) if self._stored is not None else math.inf):
+            with self._pause():
                 await self._meter.active.wait()
         done, self._next_done = self._next_done, trio.Event()
         try:
             await self._report()
         finally:
             done.set()
+
+    def _pause(self) -> AbstractContextManager[object]:
+        if self._stored is None:
+            return nullcontext()
+        return pause_or_rest(IDLE_S, rests=not self._view.map.volume_epoch)
 
     def _is_due(self) -> bool:
         if self._worker.last_error:  # only a success ends the failure

@@ -16,6 +16,7 @@ from collections.abc import Iterable, Sequence
 from cfs.core.api import meta, root
 from cfs.core.api.cluster import Node, NodeState, Role
 from cfs.core.errors import CfsError, DeadlineExceeded, Unavailable
+from cfs.net.activity import note_activity
 from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks
 
@@ -33,21 +34,33 @@ class ReachabilityProbe:
     def __init__(self, node_id: int) -> None:
         self._node_id = node_id
         self._failures: dict[int, tuple[int, str]] = {}
+        self._reached: int | None = None
+        self._map_nodes: tuple[Node, ...] = ()
+        self._chosen: list[Node] = []
 
     @property
     def unreached(self) -> dict[int, str]:
         """The last error for each node that this node cannot reach."""
         return {n: error for n, (tries, error) in self._failures.items() if tries >= TRIES}
 
+    def note_reached(self, node_id: int | None) -> None:
+        """Take a node's answer to another call for the answer to its next probe."""
+        self._reached = node_id
+
     async def poll(self, nodes: Sequence[Node], calls: Calls, epoch: int) -> None:
         """Test once whether each node that this node monitors is reachable."""
-        chosen = probe_targets(self._node_id, nodes)
-        self._failures = {
-            n: f for n, f in self._failures.items() if any(n == c.node_id for c in chosen)
-        }
-        async with open_tasks() as tasks:
-            for node in chosen:
-                tasks.start_soon(self._call, node, calls, epoch)
+        if tuple(nodes) != self._map_nodes:
+            self._map_nodes, self._chosen = tuple(nodes), probe_targets(self._node_id, nodes)
+        due = {node.node_id: node for node in self._chosen if node.node_id != self._reached}
+        self._reached = None
+        had_failures = bool(self._failures)
+        self._failures = {n: f for n, f in self._failures.items() if n in due}
+        if due:
+            async with open_tasks() as tasks:
+                for node in due.values():
+                    tasks.start_soon(self._call, node, calls, epoch)
+        if had_failures or self._failures:
+            note_activity()
 
     async def _call(self, node: Node, calls: Calls, epoch: int) -> None:
         request = (

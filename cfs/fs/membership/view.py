@@ -166,6 +166,10 @@ class ClusterView:
         """
         self._calls = calls
 
+    def note_reached(self, node_id: int | None) -> None:
+        """Note that a node has answered a call, which saves its next probe."""
+        self._reach.note_reached(node_id)
+
     def on_epoch(self, epoch: int) -> None:
         """Note a peer's map epoch. A newer one makes `run` refresh the map."""
         if epoch > self._map.epoch and epoch > self._wanted:

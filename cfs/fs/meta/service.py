@@ -123,9 +123,10 @@ from cfs.fs.meta.transactions import participant
 from cfs.fs.meta.transactions.coordinator import Transactions
 from cfs.fs.meta.transactions.leaders import CALL_S
 from cfs.fs.meta.transactions.participant import NO_SESSION
+from cfs.net.activity import note_activity
 from cfs.net.handlers import Context, Handler, handles
 from cfs.net.log import LOG
-from cfs.net.periodic import next_poll_at, run_periodically, until_next_poll
+from cfs.net.periodic import pause_or_rest, run_periodically, until_next_poll
 from cfs.net.ports import WallClock
 from cfs.net.tasks import open_tasks
 from cfs.net.workers import Worker
@@ -255,7 +256,7 @@ class MetaService:
                         self._follow(nursery, group)
                     except Unavailable as error:  # damaged: the host reports it and stops
                         LOG.warning("shard_not_led", group=number, error=str(error))
-                with trio.move_on_at(next_poll_at(1.0)):
+                with pause_or_rest(1.0):
                     await self._wake.wait()
 
     def shard_leader(self, shard: int) -> ShardLeader:
@@ -325,6 +326,7 @@ class MetaService:
             except CfsError as error:
                 # As a rule, leadership has ended or is about to; `_follow` checks again.
                 LOG.info("shard_term_ended", shard=leader.shard, error=str(error))
+                note_activity()
                 if self._shard_leaders.get(leader.shard, (None,))[0] is leader:
                     del self._shard_leaders[leader.shard]
 
@@ -530,6 +532,7 @@ class MetaService:
         leader.table.require_session(request.session, context.peer)
         if request.kind == meta.LockKind.WRITE and not (request.host or request.leave):
             leader.turns.note_writer(request.session, request.ino, wants_turn=True)
+        note_activity()
         scope = context.peer.scope
         return await leader.locks.wait(request, scope.volume if scope.tenant else None)
 
@@ -541,7 +544,9 @@ class MetaService:
             if self._shard_count() > 1:
                 await lock_graph.report_waits(leader.shard, leader.locks, self.transactions.leaders)
 
-        await run_periodically(step, lock_graph.PERIOD_S, wait_first=True)
+        await run_periodically(
+            step, lock_graph.PERIOD_S, wait_first=True, rests=lambda: not leader.locks.edges(0)
+        )
 
     async def _session(
         self, context: Context, request: meta.OpenSession, _payload: Any
@@ -694,6 +699,7 @@ class MetaService:
         await run_periodically(
             step,
             LEVEL_POLL_S,
+            rests=True,
             tolerate=(Retryable,),
             worker=Worker("shard-level"),
             failure_event="shard_level_not_raised",

@@ -39,6 +39,7 @@ from cfs.fs.node.stopping import wait_for_mounts
 from cfs.fs.node.unapplied import edited_domain, keys_of_later_levels, keys_of_other_roles
 from cfs.net import native
 from cfs.net.accounts import BOUNDS
+from cfs.net.activity import Activity
 from cfs.net.boot_clock import BootClock
 from cfs.net.counters import Counters
 from cfs.net.handlers import Handler
@@ -85,7 +86,8 @@ class Process:
         self.outgrown = OutdatedPeers()
         self.usage = Usage()
         self.meter = Meter()
-        self.workers = Workers(self.member.name)
+        self.activity = Activity()
+        self.workers = Workers(self.member.name, self.activity)
         self.extra_handlers: dict[str, Handler] = {}
         """RPC handlers that `listen` serves besides those of the role."""
         self._links: LinkReporter | None = None
@@ -127,6 +129,7 @@ class Process:
         )
         self.view.attach(self.pool)
         self.view.watch(lambda _map: self.pool.close_old())
+        self.view.watch(lambda _map: self.activity.note())
         self.leader = RootLeader(self.pool, self.view)
         self.missing = MissingReporter(
             lambda: self.view.map, functools.partial(self.leader.call, ROOT_MISSING)

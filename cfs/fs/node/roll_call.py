@@ -33,7 +33,7 @@ from cfs.core.raft import message as raft
 from cfs.fs.membership.incarnation import Excluded, ThisIncarnation
 from cfs.fs.meta.replicas.host import Host
 from cfs.fs.node.process import Process
-from cfs.net.periodic import until_next_poll
+from cfs.net.periodic import until_due
 from cfs.net.tasks import open_tasks
 
 CALL_S = 1.5
@@ -122,15 +122,20 @@ class RollCall:
             await self._round()
         self._set_floors(self._floors)
         while True:
-            await until_next_poll(PERIOD_S)
+            await until_due(PERIOD_S, rests=lambda: not self._due())
             if await self._round():
                 self._set_floors(self._floors)
+
+    def _due(self) -> list[Node]:
+        me = self._process.member.node_id
+        others = (n for n in self._process.view.map.nodes if n.node_id != me)
+        return [n for n in others if n.node_id not in self._accepting or n.state not in _SERVING]
 
     async def _round(self) -> bool:
         """Call the nodes that are due, and return whether a floor has risen."""
         view, me = self._process.view, self._process.member.node_id
         others = [n for n in view.map.nodes if n.node_id != me]
-        due = [n for n in others if n.node_id not in self._accepting or n.state not in _SERVING]
+        due = self._due()
         called = [n for n in due if n.role == Role.META]
         if self._me is None or not self._me.parent:  # a shard process ends with its main process
             storage = [n for n in due if n.role != Role.META]

@@ -150,6 +150,7 @@ class SiteLinks:
         await run_periodically(
             step,
             POLL_S,
+            rests=lambda: not self._copied,
             worker=Worker("site-link"),
             failure_event="site_link_not_copied",
             tolerate=(CfsError, OSError),

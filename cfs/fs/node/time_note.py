@@ -16,7 +16,7 @@ from cfs.core.levels import Newer
 from cfs.fs.disk.whole import StateFile
 from cfs.fs.membership.trusted_clock import STEP_MS_MAX, TrustedClock
 from cfs.net.log import LOG
-from cfs.net.periodic import until_next_poll
+from cfs.net.periodic import until_due
 from cfs.net.ports import Threads
 
 _FORMAT = Format("a metadata node's last known time", "it is ignored")
@@ -43,7 +43,7 @@ class TimeNote:
             self._clock.resume(stored_ms)
         task_status.started()
         while True:
-            await until_next_poll(POLL_S)
+            await until_due(POLL_S)
             steady_ms = self._clock.steady_ms()
             if self._clock.is_confirmed and abs(steady_ms - stored_ms) > STEP_MS_MAX // 2:
                 stored_ms = steady_ms

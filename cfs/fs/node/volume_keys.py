@@ -58,6 +58,7 @@ class VolumeKeys:
             step,
             POLL_S,
             wait_first=True,
+            rests=lambda: uploader.cipher is None or self._current_epochs() == self._epochs,
             tolerate=(CfsError, KeyError),
             worker=Worker("volume-keys"),
             failure_event="volume_key_again",

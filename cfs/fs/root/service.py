@@ -455,14 +455,14 @@ class RootService:
             beat = msgspec.structs.replace(request, now_ms=counted_ms, incarnation=None)
             self._detector.beat(now, beat)
             self._median_clock.note(now, node.node_id, counted_ms)
-        time = self._view.time
+        time, settings = self._view.time, read_settings(self._replica.state)
         reply = root.HeartbeatReply(
             epoch=self._view.epoch,
             ahead_ms=clock_ms - time.now_ms() if clock_ms else 0,
             avoid_leaders=self._avoid_leaders(),
             time=time.describe(),
-            lock_grace_s=read_settings(self._replica.state).lock_grace_s,
-            silent_session_s=read_settings(self._replica.state).silent_session_s,
+            lock_grace_s=settings.lock_grace_s,
+            silent_session_s=settings.silent_session_s,
             is_recorded=verdict.is_recorded,
             runs_at=f"{node.host}:{node.port}" if verdict.is_copy else "",
             stamp=self._stamp(request),

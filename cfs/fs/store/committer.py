@@ -12,9 +12,10 @@ The callers of `read` and `call` fail too, and leave their threads behind.
 
 from __future__ import annotations
 
+import math
 from collections import deque
-from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from typing import TypeVar, TypeVarTuple
 
 import trio
@@ -24,9 +25,10 @@ from cfs.fs.disk.latency import Latency
 from cfs.fs.store.elevator import Elevator
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.jobs import Delete, Put
+from cfs.net.activity import current_activity, note_activity
 from cfs.net.histogram import Histogram
 from cfs.net.log import LOG
-from cfs.net.periodic import next_poll_at, until_next_poll
+from cfs.net.periodic import pause_or_rest, until_due
 from cfs.net.ports import Threads
 from cfs.net.supervision import keep_running
 from cfs.net.tasks import open_tasks
@@ -40,6 +42,8 @@ CHECKPOINT_S = 1.0
 """Interval between index checkpoints, which limits log replay after a crash."""
 TICK_S = 0.5
 """Interval between two measurements of a disk's space, and two checks of its waiting calls."""
+IDLE_TICK_S = 1.0
+"""That interval in an idle node, which makes up for it by reporting a change at once."""
 PROBE_S = 1.0
 """How long a disk with a recent slow sync may be idle before it is timed with a probe."""
 
@@ -79,6 +83,7 @@ class Committer:
         self._due = trio.Event()
         self._closed = False
         self._scope = trio.CancelScope()
+        self._watch_pause = trio.CancelScope()
         self._nursery: trio.Nursery | None = None
         self._calls: dict[trio.Event, None] = {}
         self.draining = False
@@ -103,6 +108,7 @@ class Committer:
         self._client_peak = max(self._client_peak, self._client_bytes)
         self._queue.append((job, done))
         self._arrived.set()
+        note_activity()
         await done.wait()
         if job.error is not None:
             raise job.error
@@ -164,7 +170,7 @@ class Committer:
         """Checkpoint the fragment index when due and rebuild it when damaged, until cancelled."""
         disk = self.disk
         while True:
-            with trio.move_on_at(next_poll_at(CHECKPOINT_S)):
+            with pause_or_rest(CHECKPOINT_S, rests=lambda: not self._has_chores()):
                 await self._due.wait()
             self._due = trio.Event()
             if disk.damaged and disk.usable:
@@ -177,30 +183,58 @@ class Committer:
         while True:
             if self.disk.dedupe.dirty and self.disk.usable:
                 await self.threads.run(self.disk.dedupe.flush)
-            await until_next_poll(CHECKPOINT_S)
+            await until_due(CHECKPOINT_S, rests=lambda: not self._has_chores())
+
+    def _has_chores(self) -> bool:
+        """Return whether a checkpoint, a rebuild or a flush is due. Threads may cause them."""
+        disk = self.disk
+        return disk.usable and (disk.damaged or disk.dirty or disk.dedupe.dirty)
 
     async def _measure(self) -> None:
         """Keep the disk's figures current, and time a suspect disk that is being avoided."""
         disk, latency = self.disk, self.latency
+        activity = current_activity()
+        facts: object = None
         while True:
-            await until_next_poll(TICK_S)
+            was_idle = activity.is_idle
+            await until_due(TICK_S, rest_s=IDLE_TICK_S)
+            ticks = round(IDLE_TICK_S / TICK_S) if was_idle and activity.is_idle else 1
             if not disk.damaged:  # a rebuild replaces the index
-                with latency.waiting("measure"):
-                    await self.threads.run(disk.measure)
+                with latency.waiting("measure"), self._watched():
+                    await self.threads.run(disk.measure, ticks)
+            before, facts = facts, (disk.measured, disk.usable, disk.drives)
+            if facts != before or self._has_chores() or latency.is_suspect:
+                note_activity()
             began = trio.current_time()
             if latency.is_suspect and disk.usable and began >= self._synced_at + PROBE_S:
                 with latency.waiting("probe"):
                     await self.threads.run(disk.probe)
                 self._note_sync(began, 0)
 
+    @contextmanager
+    def _watched(self) -> Iterator[None]:
+        """Wake `_watch`, which may be resting, unless the block ends within a tick."""
+        pause = self._watch_pause
+        pause.deadline = trio.current_time() + TICK_S
+        try:
+            yield
+        finally:
+            pause.deadline = math.inf
+
     async def _watch(self) -> None:
         """Notice when the disk hangs, and when it answers again."""
         while True:
-            await until_next_poll(TICK_S)
+            with (
+                trio.CancelScope() as self._watch_pause,
+                pause_or_rest(TICK_S, rests=not (self.latency.has_calls or self.is_hung)),
+            ):
+                await trio.sleep_forever()
             if (
                 self.disk.usable or self.disk.fenced
             ):  # else a commit may be waiting for a rebuild of the index
                 self.latency.tick(TICK_S)
+            if self.latency.slow_ms:
+                note_activity()
             if self.is_hung == self.latency.is_hung:
                 continue
             self.is_hung = not self.is_hung
@@ -219,6 +253,8 @@ class Committer:
         """Run a function in a task of its own, which the caller can leave if the disk hangs."""
         if self.is_hung:
             raise self._hung_error()
+        if is_timed:
+            note_activity()
         done, results, errors = trio.Event(), list[_T](), list[Exception]()
 
         async def run() -> None:

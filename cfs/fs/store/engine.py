@@ -321,8 +321,11 @@ class Disk:
         volumes = self._index.volumes
         return self._log.allocated(lambda number: volumes.get(number, Use()).stored)
 
-    def measure(self) -> None:
-        """Refresh `measured` and `space`, which the event loop reads without touching the disk."""
+    def measure(self, ticks: int = 1) -> None:
+        """Refresh `measured` and `space`, which the event loop reads without touching the disk.
+
+        The call stands for `ticks` calls in the schedule of the rarer checks.
+        """
         try:
             self._usage = self._directory.usage()
             self.measured = Measured(
@@ -331,10 +334,11 @@ class Disk:
                 self._directory.device(),
                 self.detected_class,
             )
-            if (count := next(self._measurements)) % DRIVES_EVERY == 0:
+            counts = [next(self._measurements) for _ in range(ticks)]
+            if any(count % DRIVES_EVERY == 0 for count in counts):
                 self._detect_drives()
-            is_due = count % (FILES_EVERY + len(self._log) // FILES_PER_MEASUREMENT) == 0
-            if count and is_due and self.usable:
+            every = FILES_EVERY + len(self._log) // FILES_PER_MEASUREMENT
+            if any(count and count % every == 0 for count in counts) and self.usable:
                 self._check_files()
         except OSError as error:
             self.measured = error

@@ -65,6 +65,8 @@ class DiskOpener:
         reserve_bytes: int | None,
     ) -> None:
         self._node_id, self._cluster_id = node_id, cluster_id
+        self._depth: tuple[object, int] = (None, 0)
+        """A placement, and this node's depth in it."""
         self._paths = {path.path: path for path in map(_path_of, disks)}
         self._borrowed = {handle.name for handle in disks if isinstance(handle, DiskHandle)}
         """The disk directories that were passed in already locked, and that the caller unlocks."""
@@ -225,8 +227,10 @@ class DiskOpener:
     def assign_devices(self, working: Collection[Disk]) -> None:
         """Assign each open disk to a device, given those that take part in placement."""
         cluster_map = self._cluster_map()
-        depth = stacking.depth_of(cluster_map.placement if cluster_map else (), self._node_id)
-        self.sharing.assign(list(self._disks.values()), working, depth)
+        lists = cluster_map.placement if cluster_map else ()
+        if lists is not self._depth[0]:
+            self._depth = lists, stacking.depth_of(lists, self._node_id)
+        self.sharing.assign(list(self._disks.values()), working, self._depth[1])
 
     def _recall_sharing(self, listed: Sequence[OwnedDisk]) -> None:
         self.sharing.joined |= {disk.binary_id for disk in listed if disk.joined}

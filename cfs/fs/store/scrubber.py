@@ -35,6 +35,7 @@ from cfs.fs.store.repairer import FragmentRepairer
 from cfs.fs.store.reporter import Reporter
 from cfs.fs.store.stripes import StripeVerifier
 from cfs.net.handlers import Context, Handler, handles
+from cfs.net.periodic import until_next_poll
 from cfs.net.ports import Threads, WallClock
 from cfs.net.tasks import run_all, try_start
 
@@ -110,7 +111,7 @@ class Scrubber:
                 self._nursery.start_soon(self._reporter.run)
                 while True:
                     self._follow_disks()
-                    await trio.sleep(POLL_S)
+                    await until_next_poll(POLL_S)
         finally:
             self._nursery, self._disks = None, {}
 

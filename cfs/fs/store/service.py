@@ -83,6 +83,7 @@ from cfs.fs.store.stats import stat_of
 from cfs.fs.store.tier.heat import SegmentQueue
 from cfs.fs.store.volume_space import VolumeSpace
 from cfs.net.handlers import Context, Handler, handles
+from cfs.net.periodic import until_next_poll
 from cfs.net.ports import Entropy, Threads, WallClock
 from cfs.net.supervision import keep_running
 
@@ -515,7 +516,7 @@ class StorageService:
 
     async def _poll_disks(self, nursery: trio.Nursery) -> None:
         while True:
-            await trio.sleep(POLL_S)
+            await until_next_poll(POLL_S)
             if trio.current_time() >= self._draining_until:
                 self.mark_draining(None)
             if trio.current_time() >= (self._balancing_until or math.inf):

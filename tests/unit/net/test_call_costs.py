@@ -102,3 +102,19 @@ def test_a_bug_in_a_cancelled_handler_fails_only_its_call():
     world = World()
     world.getxattr = handler
     run_without_cancel_frames(world, test)
+
+
+def test_an_answered_call_on_a_rarely_used_connection_wakes_nothing_later():
+    counts = Counts()
+
+    async def main():
+        async with running(memory_make(), World()) as (_, pool):
+            await pool.call(1, "meta.statfs", statfs(), timeout_s=60)
+            await trio.sleep(1)
+            await pool.call(1, "meta.statfs", statfs(), timeout_s=60)
+            await trio.testing.wait_all_tasks_blocked()
+            counts.clear()
+            await trio.sleep(5)
+            assert counts["steps"] == 1, "that of this task"
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0), instruments=[counts])

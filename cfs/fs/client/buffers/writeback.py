@@ -57,8 +57,9 @@ from cfs.fs.client.shards.lane import Lane, PendingOp, PiggybackedSetAttr, Recla
 from cfs.fs.client.shards.router import Router
 from cfs.fs.client.shards.session import RetryLimit, Session
 from cfs.fs.data.source import Run
+from cfs.net.activity import current_activity
 from cfs.net.log import LOG
-from cfs.net.periodic import next_poll_at
+from cfs.net.periodic import pause_or_rest
 from cfs.net.tasks import run_all
 
 TRIM_S = 1.0
@@ -110,6 +111,7 @@ class Writeback:
         """
         self._flushers = 0
         self._dirtied_at = -math.inf
+        self._activity = current_activity()
         self.native_bytes = 0
         """The bytes of the large writes that the native engine acknowledged."""
         self.native_records = 0
@@ -137,6 +139,7 @@ class Writeback:
         if file not in self._unclean:
             file.dirty_since = self._dirtied_at = trio.current_time()
             self._unclean[file] = None
+            self._activity.note()
         if file.stream is not None:
             file.stream.wrote()
         elif file.dirty.size >= self._limits.flush_at or self._buffer.under_pressure:
@@ -662,7 +665,7 @@ class Writeback:
 
     async def _run(self) -> None:
         while True:
-            with trio.move_on_at(next_poll_at(self._limits.flush_every_s)):
+            with pause_or_rest(self._limits.flush_every_s, rests=self._has_nothing):
                 await self._kick.wait()
             self._kick = trio.Event()
             now = trio.current_time()
@@ -673,6 +676,9 @@ class Writeback:
             self._leases.send(self._nursery)
             if self._kick.is_set():  # pressure on files that are being flushed already
                 await trio.sleep(0.002)
+
+    def _has_nothing(self) -> bool:
+        return not (self._unclean or self._leases.has_releases)
 
     def _start_if_due(self, file: File, now: float) -> None:
         if file in self._flushing or now < file.flush_after:

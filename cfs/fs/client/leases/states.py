@@ -38,6 +38,7 @@ from cfs.core.leases.client import Action
 from cfs.fs.client.inodes.inode import Inode, Inodes
 from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.shards.session import Session
+from cfs.net.activity import current_activity
 from cfs.net.log import LOG
 
 RETURNED_MAX = 65_536
@@ -66,6 +67,7 @@ class Leases:
         self.let_go = let_go
         self._returned: OrderedDict[int, None] = OrderedDict()
         self._releases: dict[int, None] = {}
+        self._activity = current_activity()
         """The inodes for which a release of WRITE was scheduled."""
         self._released = trio.Event()
         self.given_up: set[int] = set()
@@ -253,6 +255,7 @@ class Leases:
         """Schedule the WRITE lease of an inode without uncommitted changes for batched release."""
         self._inodes.lease(ino).release(self._replies.newest)
         self._releases[ino] = None
+        self._activity.note()
 
     def downgrade(self, inodes: Iterable[Inode], nursery: trio.Nursery) -> list[Inode]:
         """Keep only READ of WRITE leases without uncommitted changes; return those inodes."""
@@ -266,6 +269,11 @@ class Leases:
             release = meta.Release(inos=inos, before=self.next_number(shard), keeps_read=True)
             nursery.start_soon(self._send, shard, release)
         return downgraded
+
+    @property
+    def has_releases(self) -> bool:
+        """Whether any release is scheduled."""
+        return bool(self._releases)
 
     def send(self, nursery: trio.Nursery) -> None:
         """Send the scheduled lease releases to the metadata shards."""

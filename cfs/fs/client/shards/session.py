@@ -58,6 +58,7 @@ from cfs.fs.client.shards.router import Router
 from cfs.fs.client.shards.shard_session import ShardSession
 from cfs.net.log import LOG
 from cfs.net.pacer import Pacer
+from cfs.net.periodic import until_next_poll
 from cfs.net.tasks import open_tasks
 
 CLOSE_TIMEOUT_S = 2.0
@@ -579,7 +580,7 @@ class Session:
     async def _renew_forever(self) -> None:
         while True:
             terms = [s.term_s for s in self._shards.values() if s.term_s]
-            await trio.sleep(min(terms, default=3.0) / 3)
+            await until_next_poll(min(terms, default=3.0) / 3)
             self.renew_now()
 
     def renew_now(self) -> None:

@@ -16,7 +16,7 @@ from cfs.core.errors import CfsError
 from cfs.fs.meta.log.log_writer import LogWriter
 from cfs.net.certificates import member_of, member_uri
 from cfs.net.histogram import BOUNDS_S
-from cfs.net.periodic import until_next_poll
+from cfs.net.periodic import until_due
 from cfs.net.relayed import RelayedConnection
 from cfs.net.rpc import Peer, Server
 from cfs.net.tasks import open_tasks
@@ -81,7 +81,7 @@ class NativeLinkServer:
             self._transport.protocols[self._alpn] = adopt
             try:
                 while True:
-                    await until_next_poll(REPORT_S)
+                    await until_due(REPORT_S)
                     self._collect(writer)
             finally:
                 del self._transport.protocols[self._alpn]

@@ -65,6 +65,11 @@ class Records:
         for serial, record in logged.items():
             self._insert(serial, _Entry(record, "", len(_encode(record))))
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether there is no record, and the engine may store none."""
+        return not (self._entries or self._grants)
+
     def by_serial(self) -> dict[int, JournalRecord]:
         """Return all fsync journal records by serial number, and end all grants."""
         self.end_grants()

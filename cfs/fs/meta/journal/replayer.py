@@ -27,6 +27,7 @@ from cfs.core.raft.membership import voters_of
 from cfs.core.raft.quorum import Outcome, joint_vote, unanimous
 from cfs.fs.kv.prefetch import if_cached, restarting
 from cfs.fs.meta.replicas.group import Group
+from cfs.net.activity import note_activity
 from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.tasks import open_tasks
@@ -154,6 +155,7 @@ class Replayer:
             yield
         except BaseException:
             self._abandoned.append(selection)
+            note_activity()
             raise
         self._blocked.remove(selection)
 
@@ -180,6 +182,7 @@ class Replayer:
             step,
             POLL_S,
             wait_first=True,
+            rests=lambda: self._group.journals.is_empty and not self._abandoned,
             tolerate=(Retryable,),
             worker=Worker("journal-replay"),
             failure_event="journal_replay_failed",

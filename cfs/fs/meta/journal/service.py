@@ -28,6 +28,7 @@ from cfs.fs.meta.log.lone_writer import WAIT_S
 from cfs.fs.meta.replicas.host import Group, Host
 from cfs.fs.meta.shard.leader import Belongs, ShardLeader
 from cfs.fs.meta.transactions.leaders import CALL_S, Leaders
+from cfs.net.activity import note_activity
 from cfs.net.handlers import Context, Handler, handles
 from cfs.net.peer import Peer
 from cfs.net.periodic import run_periodically
@@ -88,6 +89,9 @@ class JournalService:
             step,
             POLL_S,
             wait_first=True,
+            rests=lambda: all(
+                g.journals.is_empty and not g.doubtful for g in self._host.groups.values()
+            ),
             worker=Worker("journal-recovery"),
             failure_event="journal_recovery_failed",
         )
@@ -119,6 +123,7 @@ class JournalService:
             if owner is None or owner.name != peer.name:
                 raise not_owned(session, peer)
         group.journals.add(record, peer.name)
+        note_activity()
         self.kept_count += 1
         reply = RecordKept(term=group.term, voters=voters)
         if (uri := self._linked(peer)) and self._may_grant(group, peer, record):

@@ -20,6 +20,7 @@ from cfs.core.raft.message import Transfer
 from cfs.fs.meta.log.log_writer import LogWriter
 from cfs.fs.meta.replicas.group import Group
 from cfs.fs.meta.state.state import State
+from cfs.net.activity import note_activity
 from cfs.net.log import LOG
 from cfs.net.ports import Threads
 
@@ -96,6 +97,7 @@ class DiskSpace:
         reason = self.full_reason
         if bool(reason) != self._logged_full:
             self._logged_full = bool(reason)
+            note_activity()
             if reason:
                 LOG.error("disk_full", error=reason, advice="free space on this node's disk")
             else:

@@ -175,6 +175,11 @@ class CatchUp:
             except (OSError, NoSpace) as error:
                 await self._abandon(group, error)
 
+    @property
+    def is_retaining(self) -> bool:
+        """Whether any log entries are kept for a lagging peer."""
+        return bool(self._retentions or self._backlogs)
+
     async def trim(self) -> None:
         """Free the Raft log entries that no peer needs any more."""
         for group in list(self._retentions):

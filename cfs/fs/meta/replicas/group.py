@@ -88,7 +88,7 @@ class Group:
         """A callback that receives how long this process was suspended."""
         self._host = host
         self._inbox: list[raft.Event] = []
-        self._scheduled = self._stepping = self._reading = self._lease_known = False
+        self._scheduled = self._stepping = self._needs_tick = self._lease_known = False
         self._deferred: deque[tuple[int, raft.Effect]] = deque()
         self._deferred_ordered = 0
         self._last_save = self._durable_save = 0
@@ -121,6 +121,11 @@ class Group:
     def is_leader(self) -> bool:
         """Whether this Raft replica is leader; another may already lead a later term."""
         return self.machine.role == "leader"
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether this replica is a ready leader that replicates to no other."""
+        return self.ready and not self.machine.has_peers
 
     @property
     def others_over_s(self) -> float:
@@ -232,7 +237,7 @@ class Group:
             return self.state.applied
         if self.machine.role != "leader":
             raise self._not_leader(self.machine.leader)
-        self._reading = True
+        self._needs_tick = True
         await self._submit(lambda token: raft.Read(token=token))
         return self.state.applied
 
@@ -318,6 +323,10 @@ class Group:
         if not isinstance(event, raft.Received) or self._can_queue(event.message):
             self._push(event)
 
+    def skip_tick(self) -> None:
+        """Leave out a clock tick; the machine then gets the time with its next event."""
+        self._needs_tick = True
+
     def _can_queue(self, message: raft.AnyMessage) -> bool:
         if self.applier.held and type(message) is raft.Append:
             bytes_max = _HELD_LOGS_MAX * self._host.settings.log_bytes_max
@@ -336,9 +345,9 @@ class Group:
             self._applied()
         if self._inbox:
             events, self._inbox = self._inbox, []
-            if self._reading:
+            if self._needs_tick:
                 # The lease is judged at the last Tick: it must not be from before a stall.
-                self._reading = False
+                self._needs_tick = False
                 events.insert(0, raft.Tick(now_ms=self._host.now_ms()))
             self.step(events)
 
@@ -362,6 +371,7 @@ class Group:
     def resume(self, event: raft.Event | None) -> None:
         """Resume a paused Raft replica, processing `event` before the events queued meanwhile."""
         self.paused = False
+        self._host.activity.note()
         if event is not None:
             self._inbox.insert(0, event)
         if self._inbox or self.applier.held:
@@ -482,6 +492,7 @@ class Group:
         self._applied()
 
     def _applied(self) -> None:
+        self._host.activity.note()
         if self._progress:
             self._progress.unpark_all()
         if self._host.state.wants_flush:
@@ -509,6 +520,7 @@ class Group:
         if leads and not self.ready and self.state.term == now[1] and self.state.applied:
             self.ready = changed = True
         if changed:
+            self._host.activity.note()
             self._progress.unpark_all()
             for callback in list(self._watchers):
                 callback(self)

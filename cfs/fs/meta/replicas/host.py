@@ -56,6 +56,8 @@ from cfs.fs.meta.state.flush_delay import FlushDelay
 from cfs.fs.meta.state.group_record import meta_key
 from cfs.fs.meta.state.snapshot import wipe, wipe_orphans
 from cfs.fs.meta.state.state import State
+from cfs.net.activity import current_activity
+from cfs.net.periodic import until_due
 from cfs.net.ports import Threads
 from cfs.net.supervision import run_once
 from cfs.net.tasks import try_start
@@ -63,6 +65,8 @@ from cfs.net.tasks import try_start
 __all__ = ["Group", "Host", "LogFailed"]
 
 FLUSH_S = 0.3
+IDLE_FLUSH_S = 1.0
+"""How often the flusher of an idle node checks the free space, which is all that it has to do."""
 _MASK = (1 << 64) - 1
 
 
@@ -97,6 +101,8 @@ class Host:
         self.sender = send
         self.flush_lock = trio.Lock()
         """Serialises LMDB flushes, snapshot installs, log renewals, and `add` and `remove`."""
+        self.activity = current_activity()
+        """That of the task that runs the host: a turn may run in a task outside the process."""
         self.stopped = False
         self.nursery: trio.Nursery | None = None
         self.log = log
@@ -138,6 +144,7 @@ class Host:
 
         Raises LogFailed or Corrupt if durability can no longer be guaranteed.
         """
+        self.activity = current_activity()
         used = {group.slot for group in self.state.groups.values()}
         await self.threads.run(wipe_orphans, self.state.store, used)
         try:
@@ -209,6 +216,7 @@ class Host:
         async with self.flush_lock:
             if self._groups.pop(group, None) is None:
                 return
+            self.activity.note()
             replica.removed = True
             replica.ready = False
             replica.fail_all("this replica was removed")
@@ -291,6 +299,7 @@ class Host:
 
     def save(self, group: Group, save: raft.Save) -> None:
         """Add a replica's entries and hard state to the log batch of this turn."""
+        self.activity.note()
         self.writer.save(group, save)
         self._saver = group.group
         overlaps = not save.entries or save.entries[-1].index > save.state.commit + 1
@@ -323,6 +332,7 @@ class Host:
 
     def note_doubt(self, group: Group) -> None:
         """Record, before whatever it saves next, that a Raft replica has gone back in time."""
+        self.activity.note()
         self.writer.add(Record(Kind.DOUBT, group.group, True))
         self._doubt_report.opened(group, "the leader knows entries that this node has forgotten")
 
@@ -442,6 +452,7 @@ class Host:
     async def _flushing(self) -> None:
         delay = FlushDelay(self.state)
         while True:
+            await self._until_active()
             with trio.move_on_after(FLUSH_S):
                 await self._flush_now.wait()
             urgent = self._flush_now.is_set() or self.state.wants_flush
@@ -468,6 +479,23 @@ class Host:
                     group.wake()
             self._doubt_report.check(self._groups.values(), trio.current_time())
             self.writer.submit()
+
+    async def _until_active(self) -> None:
+        """Watch only the free space for as long as the process is idle."""
+        while self.activity.is_idle and not self._has_flush_work():
+            await until_due(FLUSH_S, rest_s=IDLE_FLUSH_S)
+            if self.activity.is_idle:
+                await self.disk_space.poll(self._groups.values(), self.threads)
+
+    def _has_flush_work(self) -> bool:
+        if self._flush_now.is_set() or self.disk_space.full_reason or self.log.reserve_spent:
+            return True
+        if self.catch_up.is_retaining or self.writer.has_records:
+            return True
+        return any(
+            group.state.dirty or group.applier.held or group.doubtful or group.leader is None
+            for group in self._groups.values()
+        )
 
     def _compact(self, group: Group, *, pressed: bool) -> None:
         """Release the Raft log entries whose effects have been flushed to LMDB.
@@ -510,6 +538,7 @@ class Host:
         )
         group = Group(self, machine, self._machines(number), state, replayed.journals)
         self._groups[number] = group
+        self.activity.note()
         self._marked[number] = replayed.snapshot.index
         if replayed.doubtful:
             self._doubt_report.opened(group, self.log.torn)

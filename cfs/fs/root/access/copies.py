@@ -76,6 +76,8 @@ class AccessCopies:
         """The nodes that have confirmed the current copy."""
         self._certificates: tuple[CertificateRecord, ...] = ()
         self._certificates_due = 0.0
+        self._is_current = False
+        """Whether the last pass has read the certificates, and found no node without the copy."""
         self._awaited: object = None
         """The basis for which a command has last waited."""
         self.feature = Feature(workers=[Duty(self._worker, self._run)], after_change=[self._flush])
@@ -83,7 +85,11 @@ class AccessCopies:
     async def _run(self) -> None:
         self._certificates_due = 0.0
         await run_periodically(
-            self._send, PERIOD_S, worker=self._worker, failure_event="access_not_copied"
+            self._send,
+            PERIOD_S,
+            rests=lambda: self._is_current,
+            worker=self._worker,
+            failure_event="access_not_copied",
         )
 
     async def _flush(self) -> None:
@@ -116,7 +122,7 @@ class AccessCopies:
         """Send the current copy to the nodes that lack it. Raises Unavailable if none has it."""
         if self._replica.require().level < levels.RECOVERIES:
             return
-        if trio.current_time() >= self._certificates_due:
+        if is_read := trio.current_time() >= self._certificates_due:
             self._read_certificates()
         if (basis := (self._read_basis(), self._certificates)) != self._basis:
             self._basis, self._copy, self._holders = basis, self._make_copy(), set()
@@ -138,6 +144,7 @@ class AccessCopies:
             if node.role == Role.STORAGE and node.state not in (NodeState.DOWN, NodeState.OUT)
             if node.node_id not in holders
         ]
+        self._is_current = is_read and not lacking
         await run_all(send, lacking, at_once=AT_ONCE)
         if failures and not holders:
             raise Unavailable(f"no storage node has the current access tables: {failures[0]}")

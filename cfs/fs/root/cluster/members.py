@@ -31,8 +31,9 @@ from cfs.core.errors import CfsError, NoSpace
 from cfs.core.raft.message import Config
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime.ports import Group, Host
+from cfs.net.activity import note_activity
 from cfs.net.log import LOG
-from cfs.net.periodic import until_next_poll
+from cfs.net.periodic import until_due
 from cfs.net.workers import Worker
 
 PERIOD_S = 0.25
@@ -132,7 +133,7 @@ class Members:
                 self._worker.state = f"changing {len(self._busy)} groups" if self._busy else "idle"
                 if not self._busy:  # a failed change is no longer due
                     self._worker.last_error = ""
-                await until_next_poll(PERIOD_S)
+                await until_due(PERIOD_S, rests=self._is_settled)
 
     async def hand_over(self) -> None:
         """Before shutdown, transfer this node's Raft leaderships to running, caught-up voters.
@@ -154,7 +155,29 @@ class Members:
         """Mark a replica for deletion, because the root leader knows that it has been removed."""
         if request.group in self._host.groups:
             self._obsolete[request.group] = request.epoch
+            note_activity()
         return Empty()
+
+    def _is_settled(self) -> bool:
+        """Return whether no step is waiting for a peer, for disk space or for some time to pass."""
+        for wanted in self._view.map.groups:
+            group: Group | None = self._host.groups.get(wanted.group)
+            if group is None:
+                if self._me in wanted.voters + wanted.learners:
+                    return False
+            elif group.is_leader:
+                members = frozenset(wanted.voters + wanted.learners)
+                step = next_step(
+                    me=self._me,
+                    config=group.config,
+                    wanted=wanted,
+                    caught_up=members,
+                    up=members,
+                    avoid=self._view.avoid_leaders,
+                )
+                if step is not None:
+                    return False
+        return not (self._busy or self._obsolete)
 
     def _up(self) -> frozenset[int]:
         return frozenset(

@@ -144,6 +144,7 @@ class Upgrade:
         await run_periodically(
             step,
             POLL_S,
+            rests=True,
             tolerate=(Retryable,),
             worker=self.worker,
             failure_event="level_not_raised",

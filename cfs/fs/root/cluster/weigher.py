@@ -49,7 +49,11 @@ class Weigher:
 
         self._outdated_since = {}
         await run_periodically(
-            step, POLL_S, worker=self._worker, failure_event="root_worker_failed"
+            step,
+            POLL_S,
+            rests=lambda: not self._outdated_since,
+            worker=self._worker,
+            failure_event="root_worker_failed",
         )
 
     async def poll(self) -> None:

@@ -288,7 +288,11 @@ class Quotas:
         self._idle_at = -1
         try:
             await run_periodically(
-                self._check, POLL_S, worker=self._worker, failure_event="quotas_failed"
+                self._check,
+                POLL_S,
+                rests=lambda: self._idle_at == self._replica.require().applied,
+                worker=self._worker,
+                failure_event="quotas_failed",
             )
         finally:
             self.overdrawn = {}

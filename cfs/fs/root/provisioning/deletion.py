@@ -32,6 +32,7 @@ from cfs.fs.root.provisioning import records
 from cfs.fs.root.provisioning.grants import Area, Grants
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.runtime import Runtime
+from cfs.net.activity import note_activity
 from cfs.net.periodic import run_periodically
 from cfs.net.workers import Worker
 
@@ -68,6 +69,7 @@ class Deletion:
             await files.sync()
         finally:
             self._due[area] = True
+            note_activity()
 
     async def run(self) -> None:
         """Start the jobs that are needed, until cancelled."""
@@ -81,7 +83,13 @@ class Deletion:
             for area in list(self._due):
                 await self._look_at(area)
 
-        await run_periodically(step, POLL_S, worker=self.worker, failure_event="claims_not_deleted")
+        await run_periodically(
+            step,
+            POLL_S,
+            rests=lambda: not self._due,
+            worker=self.worker,
+            failure_event="claims_not_deleted",
+        )
 
     async def _look_at(self, area: Area) -> None:
         jobs = self._jobs.active(KIND)

@@ -24,7 +24,7 @@ from cfs.fs.root.runtime.feature import Duty, Feature, Scope
 from cfs.fs.root.runtime.problems import Kind, Problem
 from cfs.fs.root.runtime.runtime import Runtime
 from cfs.fs.root.runtime.tables import Stored
-from cfs.net.periodic import run_periodically
+from cfs.net.periodic import run_periodically, until_due
 from cfs.net.workers import Worker
 
 INDEX_DIRECTORY = "file-index"
@@ -100,7 +100,7 @@ class Reports:
 
     async def _run(self) -> None:
         await self.index.discard()  # left by a crash
-        await run_periodically(self._lead, LEADER_POLL_S)
+        await run_periodically(self._lead, LEADER_POLL_S, rests=True)
 
     async def _lead(self) -> None:
         """Run the leader's services. They survive a re-election, which saves a rebuild."""
@@ -110,8 +110,8 @@ class Reports:
             await nursery.start(self.index.run)
             nursery.start_soon(self.costs.run)
             nursery.start_soon(self.forecaster.run)
-            while (group := self._replica.group) and (group.is_leader or group.leader is None):  # noqa: ASYNC110 - Raft state
-                await trio.sleep(LEADER_POLL_S)
+            while (group := self._replica.group) and (group.is_leader or group.leader is None):
+                await until_due(LEADER_POLL_S)
             nursery.cancel_scope.cancel()
 
     def _kept_space(self) -> Iterator[Problem]:

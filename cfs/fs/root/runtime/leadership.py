@@ -11,7 +11,7 @@ from cfs.core.root import sites
 from cfs.fs.root.runtime.feature import Duty, Run, Scope
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.net.log import LOG
-from cfs.net.periodic import until_next_poll
+from cfs.net.periodic import until_due
 from cfs.net.supervision import keep_running
 from cfs.net.workers import listed
 
@@ -65,7 +65,7 @@ class RootLeadership:
                 self._start(nursery, Scope.SECONDARY if primary else Scope.PRIMARY)
                 self._start(nursery, Scope.EITHER_SITE)
                 while sites.follows(self._replica.state) == primary:
-                    await until_next_poll(POLL_S)
+                    await until_due(POLL_S)
                 nursery.cancel_scope.cancel()
 
     def _start(self, nursery: trio.Nursery, scope: Scope) -> None:

@@ -25,7 +25,7 @@ from cfs.core.root.records import ClusterRecord, NodeRecord
 from cfs.core.times import FUTURE_MS
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime.ports import Group, Host
-from cfs.net.periodic import next_poll_at
+from cfs.net.periodic import pause_or_rest
 
 SYNC_S = 0.2
 """The shortest pause between two refreshes of the map from a replica that keeps changing."""
@@ -222,7 +222,7 @@ class RootReplica:
 
     async def _changed(self) -> None:
         """Wait until the replica may have changed."""
-        with trio.move_on_at(next_poll_at(POLL_S)):
+        with pause_or_rest(POLL_S):
             if (group := self.group) is None:
                 await trio.sleep_forever()
             else:

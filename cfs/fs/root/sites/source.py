@@ -249,7 +249,11 @@ class Source:
 
         # While the other site is unreachable, this site remains the primary.
         await run_periodically(
-            step, WATCH_S, worker=self.worker, failure_event="split_brain_check_failed"
+            step,
+            WATCH_S,
+            rests=lambda: self._site_state.record is None,
+            worker=self.worker,
+            failure_event="split_brain_check_failed",
         )
 
     async def _compare(self, link: Link, current: SiteRecord) -> None:

@@ -78,7 +78,7 @@ class DiskBalance:
         self._detector, self._scheduler = detector, scheduler
         self._accepted: dict[int, _Accepted] = {}
         self._depths: tuple[int, dict[StorageClass, dict[int, int]]] = (-1, {})
-        self._is_taken_over = False
+        self._is_taken_over = self._is_due = False
         self._worker = Worker("disk-balancer")
         kind = JobKind(
             name=KIND,
@@ -120,6 +120,7 @@ class DiskBalance:
             self._start_if_due,
             POLL_S,
             wait_first=True,
+            rests=lambda: not self._is_due,
             worker=self._worker,
             failure_event="disk_balance_not_judged",
         )
@@ -127,7 +128,9 @@ class DiskBalance:
     async def _start_if_due(self) -> None:
         state = self._replica.state
         share = read_settings(state).uneven_share
-        if share and not self._is_taken_over and (uneven := self._uneven(share)):
+        uneven = self._uneven(share) if share and not self._is_taken_over else {}
+        self._is_due = bool(uneven)
+        if uneven:
             is_urgent = any(each.wastes_space for each in uneven.values())
             with suppress(Retryable):  # the cluster has changed meanwhile
                 rate = default_rate(state, "move_rate" if is_urgent else "quiet_rate")

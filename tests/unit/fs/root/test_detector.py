@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+from contextvars import copy_context
+from typing import Any
+
+from msgspec.structs import replace
+
 from cfs.core.api.cluster import Node, NodeState, Role
 from cfs.core.api.root import Heartbeat
+from cfs.core.api.store import DiskStat, StoreStat
 from cfs.core.root.commands import StateChange
 from cfs.core.root.records import NodeRecord
 from cfs.fs.root.cluster.health.detector import Detector
+from cfs.net.activity import Activity
 
 
 def _record(
@@ -131,3 +138,28 @@ def test_no_metadata_node_is_marked_out_if_fewer_than_three_would_remain() -> No
 def test_a_node_that_an_operator_marked_out_stays_out() -> None:
     watch = Watch(_record(1, NodeState.OUT, resting=NodeState.OUT))
     assert watch.run(2, 1) == []
+
+
+def test_only_a_heartbeat_with_news_wakes_the_workers() -> None:
+    disk = DiskStat(name="d", disk_id=b"d", device="", size=1 << 40, free=10**11, reserve=0)
+
+    def is_news(**changes: Any) -> bool:
+        detector, activity = Detector(), Activity()
+        activity.adopt()
+        old = Heartbeat(node_id=1, epoch=1, started_ms=0, store=StoreStat(disks=(disk,)))
+        detector.beat(0.0, old)
+        before = activity.count
+        detector.beat(1.0, replace(old, **changes))
+        return activity.count > before
+
+    def with_disk(**changes: Any) -> bool:
+        store = StoreStat(disks=(replace(disk, **changes),), scrub_bytes=5)
+        return copy_context().run(is_news, store=store)
+
+    assert not copy_context().run(is_news, now_ms=5, rss_anon=5, counters={"calls": 5})
+    assert copy_context().run(is_news, started_ms=5)
+    assert copy_context().run(is_news, unreached={2: "no route"})
+    assert not with_disk(free=10**11 - 4096), "another program uses the file system"
+    assert with_disk(free=10**10)
+    assert with_disk(usable=False)
+    assert with_disk(slow_ms=2000)

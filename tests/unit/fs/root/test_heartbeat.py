@@ -20,12 +20,16 @@ class View:
     map = SimpleNamespace(nodes=())
     epoch = 3
     kept_level = 1
-    own_move = None
+    own_move = root_leader = None
+    avoid_leaders = frozenset()
     time = TrustedClock(SystemClock())
     unreached: ClassVar = {}
 
     def on_epoch(self, epoch):
         self.epoch = epoch
+
+    def note_reached(self, node_id):
+        pass
 
 
 class Leader:

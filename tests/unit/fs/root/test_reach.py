@@ -74,3 +74,19 @@ def test_only_failures_in_a_row_count_and_any_answer_ends_them() -> None:
         assert await probe(None) == {}
 
     trio.run(scenario)
+
+
+def test_another_answer_saves_one_probe() -> None:
+    nodes, calls = [node(1, "a"), node(2, "b"), node(3, "c")], Calls()
+    reach, calls.error = ReachabilityProbe(1), Unavailable("no way there")
+
+    async def scenario() -> None:
+        for _ in range(TRIES):
+            reach.note_reached(2)
+            await reach.poll(nodes, calls, 1)
+        assert set(reach.unreached) == {3}
+        for _ in range(TRIES):
+            await reach.poll(nodes, calls, 1)
+        assert set(reach.unreached) == {2, 3}
+
+    trio.run(scenario)

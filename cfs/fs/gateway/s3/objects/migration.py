@@ -23,6 +23,7 @@ from cfs.fs.gateway.s3.objects.routes import Area, DirEntry, Principal
 from cfs.fs.gateway.s3.objects.tree import GATEWAY, Bucket, Tree
 from cfs.net import workers
 from cfs.net.log import LOG
+from cfs.net.periodic import until_next_poll
 from cfs.net.tasks import run_all
 
 POLL_S = 5.0
@@ -54,8 +55,8 @@ class Migration:
                 except CfsError as error:
                     worker.last_error = str(error)
                     LOG.warning("s3_migration_failed", error=str(error))
-                while annexes.available == available and trio.current_time() < due:  # noqa: ASYNC110
-                    await trio.sleep(POLL_S)
+                while annexes.available == available and trio.current_time() < due:
+                    await until_next_poll(POLL_S)
 
     async def run_once(self) -> None:
         """Run one pass that converts all buckets from the legacy layout. Raises CfsError."""

@@ -26,6 +26,7 @@ from cfs.core.place.replicas import REPLICAS
 from cfs.core.root.commands import StateChange
 from cfs.core.root.records import NodeRecord
 from cfs.fs.root.cluster.health.lag import Progress
+from cfs.net.activity import note_activity
 
 QUEUE_BYTES_BUSY = 4 << 20
 """Queued bytes (about one data segment) above which a node's disks are slowing clients down."""
@@ -74,6 +75,31 @@ def used_of(disk: DiskStat) -> float:
     """Return the used fraction of a disk's usable capacity."""
     capacity = disk.size - disk.reserve
     return 1.0 - disk.free / capacity if capacity > 0 else 1.0
+
+
+def _has_news(old: Heartbeat, new: Heartbeat) -> bool:
+    """Return whether a heartbeat differs from the last one in more than its statistics."""
+    if _facts(old) != _facts(new):
+        return True
+    return old.store != new.store and _store_facts(old.store) != _store_facts(new.store)
+
+
+def _facts(beat: Heartbeat) -> Heartbeat:
+    return msgspec.structs.replace(
+        beat, now_ms=0, rss_anon=0, counters=None, requests=None, workers=(), store=None
+    )
+
+
+def _store_facts(store: StoreStat | None) -> object:
+    """Leave out the scrub's progress, and the small changes of space that other programs make."""
+    if store is None:
+        return None
+    disks = [
+        (msgspec.structs.replace(d, size=0, free=0), int(100 * used_of(d))) for d in store.disks
+    ]
+    sizes = [disk.size >> 30 for disk in store.disks]
+    rest = msgspec.structs.replace(store, capacity=0, free=0, scrub_bytes=0, scrub=None, disks=())
+    return rest, disks, sizes
 
 
 class Detector:
@@ -150,7 +176,10 @@ class Detector:
         self.progress.clear()
 
     def beat(self, now: float, heartbeat: Heartbeat) -> None:
-        """Record a heartbeat."""
+        """Record a heartbeat, and wake the resting workers if it has news."""
+        last = self.beats.get(heartbeat.node_id)
+        if last is None or _has_news(last.heartbeat, heartbeat):
+            note_activity()
         if heartbeat.store is not None:
             self.active_disks.setdefault(heartbeat.node_id, set()).update(
                 d.disk_id for d in heartbeat.store.disks if d.usable and not (d.hung or d.draining)

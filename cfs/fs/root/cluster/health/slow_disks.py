@@ -55,7 +55,7 @@ class SlowDisks:
     async def _run(self) -> None:
         self.slow_logs = ()
         await run_periodically(
-            self._poll, POLL_S, worker=self._worker, failure_event="root_worker_failed"
+            self._poll, POLL_S, rests=True, worker=self._worker, failure_event="root_worker_failed"
         )
 
     async def _poll(self) -> None:

@@ -110,6 +110,7 @@ class MasterKey:
             self.poll,
             POLL_S,
             wait_first=True,
+            rests=lambda: not self._vault.next_key,
             tolerate=(CfsError, OSError),
             worker=self.worker,
             failure_event="master_key_again",

@@ -107,7 +107,11 @@ class Maintenance:
                 await self._remove(is_over)
 
         await run_periodically(
-            step, POLL_S, worker=self._worker, failure_event="root_worker_failed"
+            step,
+            POLL_S,
+            rests=lambda: not self._windows.stored.get(),
+            worker=self._worker,
+            failure_event="root_worker_failed",
         )
 
     async def _remove(self, selects: Callable[[Window], bool]) -> bool:

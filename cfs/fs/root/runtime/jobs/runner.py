@@ -23,8 +23,9 @@ from cfs.fs.root.runtime.jobs.jobs import JobContext, JobKind
 from cfs.fs.root.runtime.jobs.pace import ClusterPace
 from cfs.fs.root.runtime.jobs.progress import progress_text
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.net.activity import note_activity
 from cfs.net.log import LOG
-from cfs.net.periodic import next_poll_at, run_periodically
+from cfs.net.periodic import pause_or_rest, run_periodically
 from cfs.net.ports import WallClock
 
 POLL_S = 0.25
@@ -201,7 +202,7 @@ class Jobs:
                 while True:
                     self._wake = trio.Event()
                     self._reconcile(nursery)
-                    with trio.move_on_at(next_poll_at(POLL_S)):
+                    with pause_or_rest(POLL_S, rests=not self._running):
                         await self._wake.wait()
         finally:
             self._running.clear()
@@ -250,6 +251,7 @@ class Jobs:
                 await self._save(running)
         finally:
             self._running.pop(record.number, None)
+            note_activity()
 
     async def _attempts(self, record: JobRecord, running: _Running) -> None:
         context, pause_s = running.context, RETRY_S_MIN

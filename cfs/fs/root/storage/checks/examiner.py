@@ -41,6 +41,7 @@ from cfs.fs.root.runtime.sweep import Sweep
 from cfs.fs.root.storage.checks import losses
 from cfs.fs.root.storage.checks.stripes import Stripes
 from cfs.fs.root.storage.placement.fragments import Fragments
+from cfs.net.activity import note_activity
 from cfs.net.handlers import Context, handles
 from cfs.net.periodic import run_periodically
 from cfs.net.workers import Worker
@@ -123,12 +124,23 @@ class Examiner:
 
     def _enqueue(self, segment: bytes, why: _Why) -> None:
         self._queue[segment] = max(why, self._queue.get(segment, why))
+        note_activity()
 
     async def _run(self) -> None:
         self._reviewed_with = self._retried_with = None
         await run_periodically(
-            self._poll, POLL_S, worker=self._worker, failure_event="root_worker_failed"
+            self._poll,
+            POLL_S,
+            rests=self._has_nothing,
+            worker=self._worker,
+            failure_event="root_worker_failed",
         )
+
+    def _has_nothing(self) -> bool:
+        state, standing = self._replica.state, (FindingState.OPEN, FindingState.ACCEPTED)
+        if self._queue or findings.overflow(state):
+            return False
+        return not any(finding.state in standing for finding in findings.read_findings(state))
 
     async def _poll(self) -> None:
         if trio.current_time() >= self._review_at:

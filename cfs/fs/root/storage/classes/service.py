@@ -48,7 +48,7 @@ from cfs.fs.root.storage.placement.placer import Placer
 from cfs.fs.root.storage.placement.plans import Plans
 from cfs.fs.root.storage.segments.compactor import QUERY_TIME_SHARE
 from cfs.fs.root.storage.segments.relocator import Relocator
-from cfs.net.periodic import run_periodically, until_next_poll
+from cfs.net.periodic import run_periodically, until_due
 from cfs.net.tasks import open_tasks
 from cfs.net.workers import Worker
 
@@ -174,7 +174,7 @@ class StorageClasses:
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         while not condition():
-            await until_next_poll(POLL_S)
+            await until_due(POLL_S)
 
     def _has_job(self) -> bool:
         jobs = (*self._runtime.jobs.active(ASSIGN_JOB), *self._runtime.jobs.active(REMOVE_JOB))

@@ -54,7 +54,12 @@ class Balancer:
             checked = True
 
         await run_periodically(
-            step, POLL_S, wait_first=True, worker=self.worker, failure_event="balance_not_judged"
+            step,
+            POLL_S,
+            wait_first=True,
+            rests=lambda: checked,
+            worker=self.worker,
+            failure_event="balance_not_judged",
         )
 
     def _is_quiet(self) -> bool:

@@ -59,7 +59,9 @@ class Placer:
                 await self.poll()
 
         self._planned = None
-        await run_periodically(step, POLL_S, worker=self.worker, failure_event="root_worker_failed")
+        await run_periodically(
+            step, POLL_S, rests=True, worker=self.worker, failure_event="root_worker_failed"
+        )
 
     async def poll(self) -> None:
         """Recompute placement if nodes, placement or the replica count have changed."""

@@ -49,7 +49,11 @@ class ProcessPlacer:
         """Plan and propose moves until cancelled."""
         self._since = {}
         await run_periodically(
-            self.poll, POLL_S, worker=self.worker, failure_event="process_placement_failed"
+            self.poll,
+            POLL_S,
+            rests=lambda: not self._since,
+            worker=self.worker,
+            failure_event="process_placement_failed",
         )
 
     async def poll(self) -> None:

@@ -86,7 +86,9 @@ class RepairScheduler:
         self._targets: set[tuple[int, int]] = set()
         """The group and the target of each move that this leader saw start, but not switch."""
         self._was_impaired = False
-        self._stable_since = 0.0
+        self._stable_since: float | None = None
+        self._is_waiting = False
+        """Whether the last poll has found a job due, which may not have been able to start."""
         self._summary = _Summary()
         self._inherited: set[int] = set()
         """The jobs that had ended when this leader began. It does not know their `_left`."""
@@ -99,7 +101,13 @@ class RepairScheduler:
                 await self.poll()
 
         self.begin()
-        await run_periodically(step, POLL_S, worker=self.worker, failure_event="root_worker_failed")
+        await run_periodically(
+            step,
+            POLL_S,
+            rests=lambda: not self._is_waiting,
+            worker=self.worker,
+            failure_event="root_worker_failed",
+        )
 
     def begin(self) -> None:
         """Reset the repair job scheduler when this node becomes the root Raft leader."""
@@ -107,10 +115,11 @@ class RepairScheduler:
         self._left.clear()
         self._inherited = {j.number for j in jobs.read_jobs(self._replica.state) if jobs.is_over(j)}
         self._summary = _Summary()
-        self._stable_since = trio.current_time()
+        self._stable_since = None
 
     async def poll(self) -> None:
         """Start the automatic repair, cleanup and re-encoding jobs that are due."""
+        self._is_waiting = False
         nodes = [r for r in self._replica.nodes() if r.node.role == Role.STORAGE]
         out = {r.node.node_id for r in nodes if r.node.state == NodeState.OUT}
         if out & self._placement().members:
@@ -214,6 +223,10 @@ class RepairScheduler:
         )
         wide = any(surplus > 0 for surplus in self._placement().surpluses)
         if not stable or not (self._replica.degraded() or wide):
+            self._stable_since = None
+            return
+        self._is_waiting = True
+        if self._stable_since is None:
             self._stable_since = now
         elif now - self._stable_since >= STABLE_S:
             await self.start("reencode" if self._replica.degraded() else "shorten", {})
@@ -332,6 +345,7 @@ class RepairScheduler:
 
     async def start(self, kind: str, spec: dict[str, Any], *, rate: Rate | None = None) -> None:
         """Start an automatic job, unless it is running or an operator recently cancelled it."""
+        self._is_waiting = True
         previous = [
             j for j in jobs.read_jobs(self._replica.state) if j.kind == kind and j.spec == spec
         ]

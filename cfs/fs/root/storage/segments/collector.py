@@ -53,7 +53,7 @@ from cfs.fs.root.runtime.sweep import CONCURRENT_QUERIES, Shards, Sweep
 from cfs.fs.root.storage.segments.legacy_orphans import LegacyOrphanScan
 from cfs.fs.root.storage.segments.orphan_search import OrphanSearch
 from cfs.net.log import LOG
-from cfs.net.periodic import next_poll_at
+from cfs.net.periodic import pause_or_rest
 from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks, run_all
 from cfs.net.workers import Worker
@@ -212,10 +212,13 @@ class Collector:
         """
         until = trio.current_time() + pause_s
         while not self._wake.is_set() and trio.current_time() < until:
-            with trio.move_on_at(min(until, next_poll_at(HURRY_S))):
+            with trio.move_on_at(until), pause_or_rest(HURRY_S, rests=lambda: not self._hurries()):
                 await self._wake.wait()
-            if self._nearly_full() or self._orphans.has_results:
+            if self._hurries():
                 return
+
+    def _hurries(self) -> bool:
+        return self._nearly_full() or self._orphans.has_results
 
     async def collect(self, *, sweep: bool) -> None:
         """Run one garbage collection pass: finish interrupted work, then free new garbage.

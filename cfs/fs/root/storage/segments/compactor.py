@@ -245,7 +245,11 @@ class Compactor:
         began = trio.current_time()
         if self._survey is None:
             if began < self._next_scan_at:
-                return min(next_poll_at(1.0), self._next_scan_at) - began
+                is_waiting = self._candidates or self._thin  # for their age, or for a hurry
+                due = (
+                    min(next_poll_at(1.0), self._next_scan_at) if is_waiting else self._next_scan_at
+                )
+                return due - began
             survey = Survey(self._shards, self._replica.cluster().shard_count)
             if self._changes and await survey.same(self._changes):
                 self._next_scan_at = trio.current_time() + PERIOD_S

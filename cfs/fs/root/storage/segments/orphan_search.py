@@ -29,6 +29,7 @@ from cfs.core.meta.referenced import ListReferenced, ReferencedPage
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime import sweep
 from cfs.fs.root.runtime.jobs.pace import Pace
+from cfs.net.activity import note_activity
 from cfs.net.log import LOG
 from cfs.net.ports import Calls
 from cfs.net.retry import any_error, retry
@@ -155,6 +156,8 @@ class OrphanSearch:
             reply, _ = await self._calls.call(node, STORE_ORPHANS, window, timeout_s=CALL_TIMEOUT_S)
             assert isinstance(reply, Orphans)
             self._found.update(dict.fromkeys(reply.segments))
+            if reply.segments:
+                note_activity()
         if reply.resume and reply.resume <= window.start:
             raise Malformed("its listing does not advance")
         self._scanned += reply.scanned
