@@ -86,8 +86,9 @@ STATES = (
     State(
         "extended attributes",
         "rrr rrr r rm",
-        "A path or snapshot restore never makes an S3 bucket public. After a metadata restore, "
-        "bucket policies allow nothing until their [review](#review-the-credentials).",
+        "A path or snapshot restore never makes an S3 bucket public. After a cluster restore, a "
+        "metadata restore or a forced failover, bucket policies allow nothing until their "
+        "[review](#review-the-credentials).",
         attributes=("xattr_bytes",),
     ),
     State("modification and access times", "rrr rrr r rm", attributes=("mtime_ns", "atime_ns")),

@@ -91,5 +91,10 @@ def test_protection_comes_back_with_the_data(scene):
     run(scene)
 
 
+@pytest.mark.parametrize("scene", ["withdrawn_at_old_primary", "withdrawn_since_full_backup"])
+def test_no_other_recovery_gives_back_a_bucket_policy(scene):
+    run(scene)
+
+
 def test_a_scheduled_backup_survives_missing_fragments():
     run("backup_of_lost_data")

@@ -20,7 +20,7 @@ from cfs.cli.backup_options import MasterKey, Number, Place, backup_path
 from cfs.cli.backup_store import CaFile, Credentials, Endpoint, Region
 from cfs.cli.calls import actor, run_once
 from cfs.cli.commands.jobs import MaxRate
-from cfs.cli.commands.review import find_review, report_review
+from cfs.cli.commands.review import report_review, waiting_review
 from cfs.cli.location import ADMIN, Administrator, OptionalAdministrator
 from cfs.cli.output.report import Events, report
 from cfs.cli.repository import Keys, open_backup, open_repository
@@ -106,7 +106,7 @@ def restore(
         return backup.header.number, restored
 
     chosen, result = run_once(run)
-    if paths is None and (pending := find_review(directory)[1]) is not None:
+    if paths is None and (pending := waiting_review(directory)) is not None:
         report_review(pending, as_json=as_json)
     _report("restored", path, chosen, result, as_json=as_json)
     if result.lost_extents:

@@ -35,27 +35,47 @@ def review(
 
     If no surviving node knows which members, keys, tokens, users and exports were withdrawn after
     the backup, cfs status has a problem. Withdraw them again, then run this command with --done.
-    After a metadata restore, the list also has all bucket policies, which allow nothing until then.
+    The list also has all bucket policies, which allow nothing until then.
     """
-    number, policies = _listed_policies(directory)
-    found = find_review(directory), (number, policies)
-    reviews = {number: pending for number, pending in found if pending is not None}
+    reviews = _reviews(directory)
     if not reviews:
         report("reviewed", "nothing waits for a review", as_json=as_json, changed=False)
     elif done:
-        for number in reviews:
+        for number, _ in reviews.values():
             call_admin(directory, admin.JobControl(id=number, action="cancel"))
-        if policies is not None:
+        if POLICIES in reviews:
             wait_for_gateways()
         report("reviewed", "the review is done", as_json=as_json, changed=True)
     else:
-        reason = ", and ".join(pending.reason for pending in reviews.values())
-        names = tuple(name for pending in reviews.values() for name in pending.names)
-        count = sum(pending.count for pending in reviews.values())
-        report_review(Review(reason=reason, names=names, count=count), as_json=as_json)
+        report_review(_joined(reviews), as_json=as_json)
 
 
-def _listed_policies(directory: Path) -> tuple[int, Review | None]:
+def waiting_review(directory: Path) -> Review | None:
+    """Return all that waits for a review, if anything, without policies that are not listed yet."""
+    try:
+        reviews = _reviews(directory)
+    except Unavailable:
+        return find_review(directory)[1]
+    return _joined(reviews) if reviews else None
+
+
+def _reviews(directory: Path) -> dict[str, tuple[int, Review]]:
+    """Return the unfinished reviews by kind, with the numbers of their jobs."""
+    policies = listed_policies(directory)
+    found = {KIND: find_review(directory), POLICIES: policies}
+    return {kind: (n, pending) for kind, (n, pending) in found.items() if pending is not None}
+
+
+def _joined(reviews: dict[str, tuple[int, Review]]) -> Review:
+    parts = [pending for _, pending in reviews.values()]
+    return Review(
+        reason=", and ".join(pending.reason for pending in parts),
+        names=tuple(name for pending in parts for name in pending.names),
+        count=sum(pending.count for pending in parts),
+    )
+
+
+def listed_policies(directory: Path) -> tuple[int, Review | None]:
     """Return the review of bucket policies once the leader has listed them. Raises Unavailable."""
     for _ in range(LISTING_S):
         number, pending = find_review(directory, POLICIES)

@@ -13,10 +13,13 @@ from rich.table import Table
 
 from cfs.cli.calls import call_admin
 from cfs.cli.commands.jobs import ADMIN, Detach, Directory, MaxRate, follow, show_started
+from cfs.cli.commands.review import listed_policies
 from cfs.cli.output.report import Events, Json, report
 from cfs.cli.output.screen import Console
 from cfs.core.api import admin
 from cfs.core.api.site import FAILOVER_TIMEOUT_S
+from cfs.core.errors import CfsError
+from cfs.core.root.restore_review import COMMAND
 from cfs.fs.display.escaping import one_line
 from cfs.fs.node.quantity import optional_rate, parse_rate
 from cfs.net.clocks import format_duration
@@ -154,6 +157,15 @@ def failover(
             f"the last {format_duration(state.lost_ms / 1000)} of changes at {state.peer} "
             "were not replicated"
         )
+        if _has_suspended_policies(directory):
+            typer.echo(f"no policy opens an S3 bucket until you have run {COMMAND} --done")
+
+
+def _has_suspended_policies(directory: Path) -> bool:
+    try:
+        return listed_policies(directory)[1] is not None
+    except CfsError:  # the failover has succeeded, and cfs status asks for the review too
+        return False
 
 
 def failback(

@@ -5,7 +5,8 @@ it brought back, and the status has a problem until an administrator ends the re
 hold (`restore_hold`), the review is stored as a paused job, because every feature level has those.
 A recovery that cannot read the credentials leaves a running job, and the leader lists them.
 
-From level 13, every return to older metadata also leaves such a job for the bucket policies.
+From level 13, every return to older metadata also leaves such a job for the bucket policies, and so
+do a forced failover and the restore of a cluster.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from cfs.core.root.records import JobRecord, JobState
 KIND = "restore-review"
 POLICIES = "policy-review"
 """The kind of the job during which bucket policies allow nothing."""
+POLICIES_REASON = "buckets return with their earlier policies; no policy opens them for now"
 COMMAND = "cfs admin review"
 NAMES_BYTES_MAX = jobs.SPEC_BYTES_MAX - 4096
 
@@ -71,8 +73,7 @@ def request(kv: Writer, reason: str, now_ms: int) -> None:
 def request_policies(kv: Writer, now_ms: int) -> None:
     """Suspend the bucket policies of a file system that has gone back, and have them listed."""
     if records.get_counters(kv).level >= levels.S3_USERS:
-        reason = "buckets return with their earlier policies; no policy opens them for now"
-        begin(kv, Review.of(reason, ()), now_ms, POLICIES)
+        begin(kv, Review.of(POLICIES_REASON, ()), now_ms, POLICIES)
 
 
 def key_of(kind: str, count: int) -> str:

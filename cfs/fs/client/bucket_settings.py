@@ -8,7 +8,8 @@ they are not file attributes: an older or foreign value could end a protection o
     comes back from a snapshot or backup    come back, closed to the public
     is a clone                              are copied without Object Lock, as its versions are
     is undeleted                            come back as they were
-    is merged by failback                   change only where that protects more
+    is merged by failback                   change only where that protects more, except that a
+                                            policy which only the old primary changed is adopted
 
 A clone, and a bucket from a snapshot or backup, has its lifecycle rules disabled: they could delete
 the data that was just recovered.
@@ -16,7 +17,9 @@ the data that was just recovered.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Mapping
+from typing import Any
 
 import msgspec
 
@@ -26,6 +29,11 @@ PREFIX = b"trusted.s3."
 ACL = PREFIX + b"acl"
 """The record of an S3 ACL. On a file it is an ordinary attribute of the object."""
 _BLOCK, _LOCK, _POLICY = PREFIX + b"block", PREFIX + b"lock", PREFIX + b"policy"
+_AUTHOR = PREFIX + b"author"
+_POLICY_BYTES_MAX = 64 << 10
+"""The most that an extended attribute can hold."""
+_INVALID = {_POLICY: b'"{}"'}
+"""A policy with which the gateway refuses every request, except its replacement."""
 _VERSIONING, _ENABLED = PREFIX + b"versioning", b'"Enabled"'
 _DESCRIPTIVE = (PREFIX + b"tags", PREFIX + b"region")
 _EXPIRY, _SWEPT = PREFIX + b"expiry", PREFIX + b"swept_ms"
@@ -78,12 +86,59 @@ def merged(live: Xattrs, other: Xattrs) -> dict[bytes, bytes]:
     return settings
 
 
+def withdrawn(live: Xattrs, common: Xattrs, other: Xattrs, *, adopt: bool) -> dict[bytes, bytes]:
+    """Return a directory's attributes without the S3 rights that another site has withdrawn.
+
+    With `adopt`, a policy that only the other site has changed since `common` becomes that site's.
+    """
+    switches = dict.fromkeys(sorted(_switches(other).keys() - _switches(common).keys()), True)
+    if [is_public(each.get(ACL, b"")) for each in (live, common, other)] == [True, True, False]:
+        switches["ignore_acls"] = True
+    ours, before, theirs = (
+        {name: each[name] for name in (_POLICY, _AUTHOR) if name in each}
+        for each in (live, common, other)
+    )
+    if theirs not in (before, ours):
+        try:
+            ours = theirs if adopt and ours == before else _narrowed(ours, before, theirs)
+        except (KeyError, *UNREADABLE):
+            ours = _INVALID
+    rest = {name: value for name, value in live.items() if name not in {_POLICY, _AUTHOR}}
+    return _blocked(rest | ours, switches)
+
+
 def differing(one: Xattrs, other: Xattrs) -> list[str]:
     """Return the names of the bucket settings in which two directories differ."""
     names = (of(one).keys() | of(other).keys()) - {_SWEPT, _BLOCK}
     changed = [name for name in names if one.get(name) != other.get(name)]
     changed += [_BLOCK] if _switches(one) != _switches(other) else []
     return sorted(name.removeprefix(PREFIX).decode(errors="replace") for name in changed)
+
+
+def _narrowed(ours: Xattrs, before: Xattrs, theirs: Xattrs) -> dict[bytes, bytes]:
+    """Give our policy their new denials. If they ended an Allow, keep only those that both have."""
+    mine, old, new = map(_statements, (ours, before, theirs))
+    has_ended = any(one.get("Effect") != "Deny" and one not in new for one in old)
+    kept = [one for one in mine if one.get("Effect") == "Deny" or one in new or not has_ended]
+    denials = [one for one in new if one.get("Effect") == "Deny" and one not in (*old, *kept)]
+    for settings, statements in ((ours, mine), (theirs, new), ({}, [])):
+        if statements == kept + denials:
+            return dict(settings)
+    text = msgspec.json.encode({"Version": "2012-10-17", "Statement": kept + denials})
+    narrowed = {_POLICY: msgspec.json.encode(text.decode())}
+    if _AUTHOR in ours:  # its record is tied to the text
+        author = msgspec.json.decode(ours[_AUTHOR], type=dict[str, Any])
+        if denials:
+            author.pop("anonymous_only", None)
+        author["sha256"] = hashlib.sha256(text).hexdigest()
+        narrowed[_AUTHOR] = msgspec.json.encode(author)
+    return narrowed if len(narrowed[_POLICY]) <= _POLICY_BYTES_MAX else _INVALID
+
+
+def _statements(settings: Xattrs) -> list[dict[str, Any]]:
+    text = msgspec.json.decode(settings.get(_POLICY, b'""'), type=str)
+    found = msgspec.json.decode(text, type=dict[str, Any])["Statement"] if text else []
+    return msgspec.convert(found if isinstance(found, list) else [found], list[dict[str, Any]])
 
 
 def _paused(settings: Xattrs) -> dict[bytes, bytes]:

@@ -25,6 +25,8 @@ SCENES = {
         refusals.stopped_storage,
         refusals.unknown_class,
         refusals.withdrawn_policy,
+        refusals.withdrawn_since_full_backup,
+        refusals.withdrawn_at_old_primary,
     )
 }
 RUN_S = 1800.0

@@ -11,9 +11,10 @@ from cfs.core.errors import Refused
 from cfs.core.root.records import JobState
 from cfs.fs.gateway.s3.auth.policy import ARN
 from tests.sim.pairs import mishaps, rights, steps
-from tests.sim.pairs.rig import Rig
+from tests.sim.pairs.rig import TINY, Rig
 from tests.sim.pairs.s3 import BUCKET, S3
-from tests.sim.recoveries.scenes import has_review
+from tests.sim.pairs.site import MASTER_KEY, Site
+from tests.sim.recoveries.scenes import SETTLE_S, fail_back, has_review
 
 
 async def stopped_storage(rig: Rig) -> None:
@@ -47,9 +48,8 @@ async def stopped_storage(rig: Rig) -> None:
     rig.require(not await has_review(site), "the review does not end")
 
 
-async def withdrawn_policy(rig: Rig) -> None:
-    """A bucket policy that was deleted after the backup allows nothing until its review."""
-    site = rig.primary
+async def _publish(site: Site) -> None:
+    """Make a bucket with a public policy, a private one and a plain directory."""
     await site.command("s3_key_create", user="root", uid=0, gid=0)
     await site.command("s3_user_add", name="ann")
     public = {"Effect": "Allow", "Principal": "*", "Action": "s3:*", "Resource": f"{ARN}{BUCKET}/*"}
@@ -65,13 +65,63 @@ async def withdrawn_policy(rig: Rig) -> None:
         ):
             await S3(files).require("PUT", *request)
 
-    async def is_public(files: Any) -> bool:
-        s3 = S3(files)
-        await s3.require("GET", "k")
-        s3._signed = lambda *_: {}
-        return (await s3.request("GET", "k")).status == 200
-
     await site.client(publish)
+
+
+async def is_public(files: Any) -> bool:
+    s3 = S3(files)
+    await s3.require("GET", "k")
+    s3._signed = lambda *_: {}
+    return (await s3.request("GET", "k")).status == 200
+
+
+async def withdrawn_at_old_primary(rig: Rig) -> None:
+    """A policy outlasts a planned failover, but its deletion outlasts a forced one."""
+    old = rig.primary
+    await _publish(old)
+    await rig.add_secondary()
+    new = rig.secondary
+    assert new is not None
+    rig.require(await rig.catch_up(), "the secondary does not catch up")
+    for site in (new, old):
+        await site.command("site_failover", site=site.name)
+        rig.require(await site.client(is_public), "a planned failover has closed the bucket")
+        await trio.sleep(SETTLE_S)
+    with rig.partitioned():
+        await old.client(lambda files: S3(files).require("DELETE", "", "policy="))
+        await new.command("site_failover", site=new.name, accept_loss=True)
+        rig.require(not await new.client(is_public), "the failover has opened the bucket")
+        await new.client(lambda files: S3(files).require("PUT", "later", "", b"x"))
+        await trio.sleep(SETTLE_S)
+        listed = "".join((await new.cfs("admin", "review")).lines)
+        rig.require(f"the policy of S3 bucket {BUCKET}" in listed, listed)
+    await trio.sleep(SETTLE_S)
+    await fail_back(rig, new)
+    await trio.sleep(SETTLE_S)
+    for site in rig.sites:
+        rig.require(not await has_review(site), "the failback does not end the review")
+        rig.require(not await site.client(is_public), "the failback has opened the bucket")
+
+
+async def withdrawn_since_full_backup(rig: Rig) -> None:
+    """A restored cluster applies its bucket policies only after their review."""
+    await _publish(rig.primary)
+    await steps.back_up(rig)
+    site = rig.new_site("new.", TINY)
+    await site.start(rig.nursery)
+    restored = await site.backup("restore", "--master-key", MASTER_KEY)
+    rig.require(not await site.client(is_public), f"the restore has opened the bucket: {restored}")
+    await trio.sleep(SETTLE_S)
+    listed = "".join((await site.cfs("admin", "review")).lines)
+    rig.require(f"the policy of S3 bucket {BUCKET}" in listed, listed)
+    await site.cfs("admin", "review", "--done")
+    rig.require(await site.client(is_public), "the policy stays suspended after its review")
+
+
+async def withdrawn_policy(rig: Rig) -> None:
+    """A bucket policy that was deleted after the backup allows nothing until its review."""
+    site = rig.primary
+    await _publish(site)
     await mishaps.back_up_metadata(rig)
     rig.require(await site.client(is_public), "the policy allows nothing")
     await site.client(lambda files: S3(files).require("DELETE", "", "policy="))

@@ -1,7 +1,7 @@
-"""Suspends and lists the bucket policies that a metadata restore has brought back.
+"""Suspends and lists the bucket policies that a restore or a forced failover has brought back.
 
-A bucket's policy is an attribute of its directory, so no storage node knows of its withdrawal or
-of a later Deny. The policies of users are newer than the buckets, and may mean a later one of the
+A bucket's policy is an attribute of its directory, so no surviving node knows of its withdrawal or
+of a later Deny. The policies of users can be newer than the buckets, and mean a later one of the
 same name. While this job lasts, bucket policies therefore only deny, and those of users open no
 private bucket. It ends at once if that affects no bucket, and otherwise waits with their list,
 like the review of credentials (`review`).

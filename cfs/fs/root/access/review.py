@@ -7,9 +7,10 @@ from typing import Any
 import msgspec
 import trio
 
+from cfs.core import levels
 from cfs.core.errors import Malformed, Refused
 from cfs.core.root.records import JobState
-from cfs.core.root.restore_review import COMMAND, KIND, Review
+from cfs.core.root.restore_review import COMMAND, KIND, POLICIES, Review
 from cfs.fs.root.access import kinds, rights
 from cfs.fs.root.runtime.feature import Feature
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
@@ -40,11 +41,16 @@ class Reviews:
         if review.count and not self._open():
             await self._jobs.start(KIND, review.spec, started_by="restore")
 
-    async def end(self, reason: str) -> None:
+    async def suspend_policies(self, reason: str) -> None:
+        """Start the review of bucket policies durably (`policy_review`), unless there is one."""
+        has_level = self._runtime.replica.require().level >= levels.S3_USERS
+        if has_level and not self._jobs.active(POLICIES):
+            await self._jobs.start(POLICIES, Review.of(reason, ()).spec, started_by="restore")
+
+    async def end(self, reason: str, kind: str = KIND) -> None:
         """End the review with this reason, if any, because the withdrawals are known now."""
-        for job in self._jobs.active(KIND):
-            if job.spec["reason"] == reason:
-                await self._jobs.control(job.number, state=JobState.CANCELLED)
+        while jobs := [job for job in self._jobs.active(kind) if job.spec["reason"] == reason]:
+            await self._jobs.control(jobs[0].number, state=JobState.CANCELLED)
 
     async def _run(self, job: Job, _context: JobContext) -> dict[str, Any]:
         if job.spec["count"]:

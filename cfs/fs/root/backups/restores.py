@@ -32,7 +32,7 @@ from cfs.core.recoveries import BACKED_UP_SECRETS, PINS
 from cfs.core.root import commands, quotas, records, sites, volume_keys, volumes
 from cfs.core.root.machine import read_volume_keys
 from cfs.core.root.quotas import QuotaPhase, QuotaRecord
-from cfs.core.root.restore_review import Review
+from cfs.core.root.restore_review import POLICIES_REASON, Review
 from cfs.core.root.volume_keys import KEYS_PER_COMMAND
 from cfs.core.root.volume_removal import REMOVED_KEY, Removed
 from cfs.fs.backup.tree import END
@@ -158,6 +158,7 @@ class Restores:
                 names = rights.of_protocols(self._vault, self._replica.state)
                 await self._reviews.begin(Review.of("a new cluster knows only the backup", names))
                 await self._shards.command(EndLoad(), timeout_s=COMMAND_S)
+                await self._reviews.suspend_policies(POLICIES_REASON)
                 await self._resume_removals()
                 await self._replica.note(texts.BACKUP_RESTORED(request.backup))
             async with self._catalog.changing() as contents:

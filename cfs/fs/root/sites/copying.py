@@ -95,13 +95,20 @@ async def set_permissions(files: Files, ino: int, wanted: Permissions) -> None:
     if (attr.uid, attr.gid) != (wanted.uid, wanted.gid):  # first: it clears set-id bits
         attr = await files.setattr(ino, uid=wanted.uid, gid=wanted.gid)
     present = (await Tree(files).permissions(attr)).xattrs
-    for name in sorted(present.keys() - wanted.xattrs.keys()):
-        await files.removexattr(ino, name)
-    for name, value in wanted.xattrs.items():
-        if present.get(name) != value:
-            await files.setxattr(ino, name, value)
+    await replace_xattrs(files, ino, present, wanted.xattrs)
     if not attr.target and stat.S_IMODE((await files.getattr(ino)).mode) != wanted.mode:
         await files.setattr(ino, mode=wanted.mode)
+
+
+async def replace_xattrs(
+    files: Files, ino: int, present: dict[bytes, bytes], wanted: dict[bytes, bytes]
+) -> None:
+    """Change the extended attributes of an inode from `present` to `wanted`."""
+    for name in sorted(present.keys() - wanted.keys()):
+        await files.removexattr(ino, name)
+    for name, value in wanted.items():
+        if present.get(name) != value:
+            await files.setxattr(ino, name, value)
 
 
 async def protect(files: Files, ino: int, wanted: Protection) -> None:

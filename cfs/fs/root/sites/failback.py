@@ -367,6 +367,7 @@ class Failback:
         conflicts = await self._conflicts.of_failback(mark)
         await self._conflicts.keep(bounded([c for c in conflicts if c.beside.startswith(AREA)]))
         await reconcile(merge=not spec.no_merge, commit=True)
+        await self._settings.resume_policies()
 
     @asynccontextmanager
     async def _merging(

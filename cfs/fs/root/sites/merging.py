@@ -333,29 +333,47 @@ class Merging:
                 ]
             else:
                 entries += await self._protect(unit.changes)
-            entries += await self._unmerged_bucket_settings(unit.changes)
+            entries += await self._merge_bucket_settings(unit.changes, adopt=plan.options.merge)
         return entries
 
-    async def _unmerged_bucket_settings(self, changes: Sequence[Change]) -> list[UnmergedChange]:
-        """Return conflict entries for the old primary's S3 settings that are not in effect here."""
+    async def _merge_bucket_settings(
+        self, changes: Sequence[Change], *, adopt: bool
+    ) -> list[UnmergedChange]:
+        """Withdraw the S3 rights that the old primary withdrew, and list its other settings.
+
+        This also applies to a unit that is set aside.
+        """
         entries: list[UnmergedChange] = []
         for path, old, new in changes:
-            if old is None or new is None or not (is_directory(old) and is_directory(new)):
+            live = await self._live.find(path) if is_directory(old) else None
+            if old is None or live is None or not is_directory(live):
                 continue
-            theirs = (await self._old_primary.permissions(new)).xattrs
-            changed = bucket_settings.differing(
-                (await self._common.permissions(old)).xattrs, theirs
-            )
-            if changed and (live := await self._live.find(path)) is not None:
-                ours = (await self._live.permissions(live)).xattrs
-                if names := [n for n in bucket_settings.differing(ours, theirs) if n in changed]:
-                    reason = (
-                        f"the old primary changed these S3 settings: {', '.join(names)}; if you "
-                        "want that here, change them through S3"
-                    )
-                    entries.append(
-                        UnmergedChange(path=b"bucket:" + path, change=SETTING, reason=reason)
-                    )
+            common, theirs = (await self._common.permissions(old)).xattrs, {}
+            if new is not None and is_directory(new):  # a removed bucket has no policy any more
+                theirs = (await self._old_primary.permissions(new)).xattrs
+            if not (changed := bucket_settings.differing(common, theirs)):
+                continue
+            had = (await self._live.permissions(live)).xattrs
+            is_same = new and identity(live.ino) == identity(old.ino) == identity(new.ino)
+            ours = bucket_settings.withdrawn(had, common, theirs, adopt=adopt and bool(is_same))
+            reason = "if you want its settings here, change them through S3"
+            try:
+                await copying.replace_xattrs(self._here, live.ino, had, ours)
+            except FsError as error:
+                if error.errno not in REFUSALS:
+                    raise
+                raise Refused(
+                    f"the old primary has changed the S3 rights of {spelled(self.prefix + path)}, "
+                    f"which cannot be changed here ({error}): clear its chattr flags or raise its "
+                    "quota, then run cfs failback again"
+                ) from error
+            if ours != had:
+                reason = f"what it withdrew has ended here too; {reason}"
+            if names := [n for n in bucket_settings.differing(ours, theirs) if n in changed]:
+                reason = f"the old primary changed these S3 settings: {', '.join(names)}; {reason}"
+                entries.append(
+                    UnmergedChange(path=b"bucket:" + path, change=SETTING, reason=reason)
+                )
         return entries
 
     async def _protect(self, merged: Sequence[Change]) -> list[UnmergedChange]:

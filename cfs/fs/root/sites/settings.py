@@ -26,7 +26,7 @@ from cfs.core.errors import NotFound
 from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME
 from cfs.core.kv import Reader
 from cfs.core.root import commands, sites, snapshots, volumes
-from cfs.core.root.restore_review import Review
+from cfs.core.root.restore_review import POLICIES, Review
 from cfs.fs.root.access import rights, s3, s3_entries
 from cfs.fs.root.access.nfs import EXPORTS
 from cfs.fs.root.access.oidc import OIDC
@@ -43,6 +43,7 @@ from cfs.net.handlers import Context, Handler, handles
 
 SECRET = "site-baseline"  # noqa: S105 - a name
 _UNREPLICATED = "the old primary's last changes were not replicated"
+_OLD_POLICIES = "buckets have the policies that were last replicated; no policy opens them for now"
 
 Records = tuple[tuple[bytes, bytes], ...]
 Tables = Mapping[StoredTable[Any], Any]
@@ -94,6 +95,11 @@ class SettingsMerge:
         tables = {table: table.read(self._vault, state) for table in (EXPORTS, SMB, OIDC)}
         await self._store(term, access, sites.shared(state), tables)
         await self._reviews.begin(Review.of(_UNREPLICATED, rights.of_protocols(self._vault, state)))
+        await self._reviews.suspend_policies(_OLD_POLICIES)
+
+    async def resume_policies(self) -> None:
+        """End the review of bucket policies, once the old primary's have been merged."""
+        await self._reviews.end(_OLD_POLICIES, POLICIES)
 
     def common(self, term: int) -> Reader | None:
         """Return the replicated records as they were at a promotion, if they were saved."""

@@ -231,7 +231,7 @@ class _Decision:
             if intent.user.s3_user:
                 message += f": a policy allows it, but not the file permissions of uid {self._uid}"
         if self._access.unreviewed and (bucket.settings.policy or bucket.is_managed):
-            message += "; after a restore, the bucket waits for cfs admin review"
+            message += "; after a recovery, the bucket waits for cfs admin review"
         raise S3Error("AccessDenied", message)
 
     async def _sponsored(self, *, published: bool) -> Admitted | None:

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 import trio
 
+from cfs.core.ids import ROOT_INO
+from cfs.fs.client import bucket_settings
 from cfs.fs.client.files import Files
+from cfs.fs.gateway.s3.auth import policy
 from cfs.fs.gateway.s3.objects.metadata import ObjectMetadata, read_metadata
 from cfs.fs.gateway.s3.objects.settings import (
     BucketConfiguration,
@@ -17,6 +22,7 @@ from cfs.fs.gateway.s3.objects.settings import (
 from cfs.fs.gateway.s3.objects.tree import GATEWAY, Bucket, Tree
 from cfs.fs.gateway.s3.objects.versions import ENABLED, SUSPENDED, Versions
 from cfs.fs.gateway.s3.objects.writing import Writer
+from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.root.sites.merge_plan import Options
 from cfs.net.system import SystemEntropy, TrioThreads
 from tests.unit.fs.root.sites.diverged import Sites, with_sites
@@ -72,7 +78,9 @@ def test_versions_unusual_keys_and_etags_are_merged() -> None:
 
 
 @pytest.mark.parametrize("both_changed", [False, True])
-def test_a_merge_adopts_only_bucket_settings_that_protect(*, both_changed: bool) -> None:
+def test_a_merge_adopts_the_policy_and_the_bucket_settings_that_protect(
+    *, both_changed: bool
+) -> None:
     closed = PublicAccessBlock(configured=True, restrict=True)
 
     async def scenario(sites: Sites) -> None:
@@ -88,14 +96,108 @@ def test_a_merge_adopts_only_bucket_settings_that_protect(*, both_changed: bool)
             await write_setting(sites.b, bucket, "versioning", ENABLED)
             await write_setting(sites.b, bucket, "lock", LockConfiguration())
         conflicts = await sites.merge(Options(merge=True))
-        assert "block, policy" in conflicts[b"bucket:/b"].reason
+        assert "settings: block" in conflicts[b"bucket:/b"].reason
         if both_changed:
             await sites.apply(b"/b")
         assert await read_settings(sites.b, bucket.ino) == BucketConfiguration(
             block=PublicAccessBlock(configured=True, restrict=True, block_acls=True),
+            policy="{}",
             versioning=ENABLED,
             lock=LockConfiguration() if both_changed else None,
             tags={"a": "b"},
         )
 
     with_sites(scenario)
+
+
+async def set_policy(files: Files, bucket: Bucket, names: str) -> None:
+    """Give a bucket an Allow for each lower-case letter, and a Deny for each capital."""
+    statements = [{"Sid": n, "Effect": "Deny" if n.isupper() else "Allow"} for n in names]
+    text = json.dumps({"Statement": statements}) if names else ""
+    await write_setting(files, bucket, "author", policy.signed(text, 7) if text else None)
+    await write_setting(files, bucket, "policy", text)
+
+
+@pytest.mark.parametrize(
+    ("common", "old_primary", "promoted", "merge", "expected"),
+    [
+        ("ab", "", "ab", True, ""),
+        ("ab", "ac", "ab", True, "ac"),
+        ("ab", "ab", "abc", True, "abc"),
+        ("ab", "ac", "", True, ""),
+        ("ab", "a", "abcD", True, "aD"),
+        ("a", "abC", "ad", True, "adC"),
+        ("aB", "a", "aBc", True, "aBc"),
+        ("ab", "", "ab", False, ""),
+        ("abD", "acE", "abD", False, "aDE"),
+        ("", "a", "", False, ""),
+    ],
+)
+def test_a_right_that_either_site_took_from_a_policy_stays_withdrawn(
+    common: str, old_primary: str, promoted: str, expected: str, *, merge: bool
+) -> None:
+    async def scenario(sites: Sites) -> None:
+        bucket = Bucket("b", (await sites.first.make_directories("/b")).ino, GATEWAY)
+        await set_policy(sites.first, bucket, common)
+        await sites.diverge()
+        await trio.sleep(1)
+        await set_policy(sites.a, bucket, old_primary)
+        await set_policy(sites.b, bucket, promoted)
+        await Site(sites.b, bucket.ino).put(b"new", "so the unit is set aside")
+        conflicts = await sites.merge(Options(merge=merge))
+        settings = await read_settings(sites.b, bucket.ino)
+        statements = json.loads(settings.policy or '{"Statement": []}')["Statement"]
+        assert "".join(one["Sid"] for one in statements) == expected
+        assert policy.author_of(settings) == (7 if expected else None)
+        assert (b"bucket:/b" in conflicts) == (old_primary not in {common, expected})
+
+    with_sites(scenario)
+
+
+def test_a_later_bucket_of_the_same_name_is_not_opened_by_the_old_primary() -> None:
+    async def scenario(sites: Sites) -> None:
+        bucket = Bucket("b", (await sites.first.make_directories("/b")).ino, GATEWAY)
+        await sites.diverge()
+        await trio.sleep(1)
+        await set_policy(sites.a, bucket, "a")
+        await sites.b.rmdir(ROOT_INO, b"b")
+        later = (await sites.b.make_directories("/b")).ino
+        assert b"bucket:/b" in await sites.merge(Options(merge=True))
+        assert not (await read_settings(sites.b, later)).policy
+
+    with_sites(scenario)
+
+
+def test_a_bucket_that_the_old_primary_removed_keeps_its_new_objects_but_no_allow() -> None:
+    async def scenario(sites: Sites) -> None:
+        bucket = Bucket("b", (await sites.first.make_directories("/b")).ino, GATEWAY)
+        await set_policy(sites.first, bucket, "a")
+        await sites.diverge()
+        await trio.sleep(1)
+        await sites.a.rmdir(ROOT_INO, b"b")
+        await Site(sites.b, bucket.ino).put(b"new", "kept")
+        assert list(await sites.merge(Options(merge=True))) == [b"/b"]
+        assert not (await read_settings(sites.b, bucket.ino)).policy
+        assert await Site(sites.b, bucket.ino).etags(b"new") == ["kept"]
+
+    with_sites(scenario)
+
+
+def test_a_block_and_the_end_of_a_public_acl_close_a_bucket_that_is_set_aside() -> None:
+    public = {bucket_settings.ACL: b"http://acs.amazonaws.com/groups/global/AllUsers"}
+    block = bucket_settings.PREFIX + b"block"
+    merged = bucket_settings.withdrawn(public, public, {block: b'{"restrict":true}'}, adopt=False)
+    assert json.loads(merged[block]) == {"configured": True, "restrict": True, "ignore_acls": True}
+    assert bucket_settings.withdrawn(public, {}, {}, adopt=True) == public
+
+
+@pytest.mark.parametrize("unreadable", [False, True])
+def test_policies_that_cannot_be_combined_block_the_bucket(*, unreadable: bool) -> None:
+    def denying(name: str) -> dict[bytes, bytes]:
+        long = name * (bucket_settings._POLICY_BYTES_MAX // 2)
+        text = json.dumps({"Statement": {"Effect": "Deny", "Sid": long}})
+        return {bucket_settings.PREFIX + b"policy": json.dumps(text[unreadable:]).encode()}
+
+    (value,) = bucket_settings.withdrawn(denying("a"), {}, denying("b"), adopt=True).values()
+    with pytest.raises(S3Error, match="a list named Statement"):
+        policy.parse_policy(json.loads(value), "b")
