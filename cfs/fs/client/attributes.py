@@ -36,7 +36,7 @@ from cfs.fs.client.numbers import SNAPSHOT_BIT, check_not_snapshot
 from cfs.fs.client.retention import Protections
 from cfs.fs.client.shards.lane import PiggybackedSetAttr
 from cfs.fs.client.snapshots import Snapshots
-from cfs.fs.client.trash import is_trash
+from cfs.fs.client.trash import MARKS, is_trash
 from cfs.net.tasks import run_all
 
 
@@ -411,13 +411,27 @@ class Attributes:
 
     async def _change_xattr(self, op: meta.SetXattr | meta.RemoveXattr) -> None:
         if is_trash(op.ino) and isinstance(op, meta.SetXattr):
-            await self._snapshots.run_command(op)
+            await (self._copy_marks if op.name == MARKS else self._snapshots.run_command)(op)
             return
         check_not_snapshot(op.ino)
         if self._names.annexes.hides_xattr(op.name):
             raise FsError(errno.EOPNOTSUPP, f"{op.name!r} is reserved for the S3 gateway")
         if not self.client.local.try_xattr(op):
             await self._send_xattrs((op,))
+
+    async def _copy_marks(self, command: meta.SetXattr) -> None:
+        """Give a recreated directory the hidden attributes of its entry in the trash."""
+        ino, entry = await self._snapshots.operands(command)
+        former, client = entry.attr, self.client
+        check_not_snapshot(ino)
+        if not (stat.S_ISDIR(former.mode) and stat.S_ISDIR((await self._names.getattr(ino)).mode)):
+            raise FsError(errno.ENOTDIR)
+        names = await self._xattr_names(former.ino)
+        for name in sorted(filter(self._names.annexes.hides_xattr, names)):
+            value = await client.xattr_names.value(former.ino, name, client.deadline())
+            op = meta.SetXattr(ino=ino, name=name, value=value)
+            if not client.local.try_xattr(op):
+                await self._send_xattrs((op,))
 
     async def set_xattrs(self, ino: int, values: Mapping[bytes, bytes]) -> None:
         """Set several extended attributes as root: in any order, and usually in one log entry."""

@@ -15,6 +15,7 @@ from typing import Protocol
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.api.snapshots import PATH_XATTR, ROOT_PREFIX
+from cfs.core.api.trash import TrashEntry
 from cfs.core.errors import FsError
 from cfs.core.ids import ALL_VOLUMES, ROOT_INO
 from cfs.core.meta import access, link_notes
@@ -202,14 +203,20 @@ class Snapshots:
 
     async def run_command(self, op: meta.SetXattr) -> None:
         """Run a command on the trash (deleted files) that was sent as a setxattr(2) call."""
-        deleted = self.trash_at(op.ino)
-        access.may_set_xattr(deleted.attr(), op)
         if op.name != trash.NOTE:
+            deleted = self.trash_at(op.ino)
+            access.may_set_xattr(deleted.attr(), op)
             await deleted.run_command(op.name, op.value)
             return
+        directory, record = await self.operands(op)
+        link = link_notes.RemovedLink(record.attr.ino, record.parent, record.stamp, record.name)
+        await self.names.note_removed_link(directory, link)
+
+    async def operands(self, op: meta.SetXattr) -> tuple[int, TrashEntry]:
+        """Authorize a command on the trash, and return the directory and entry that it names."""
+        deleted = self.trash_at(op.ino)
+        access.may_set_xattr(deleted.attr(), op)
         directory, _, entry = op.value.partition(b" ")
         if not directory.isdigit() or len(directory) > len(str(SNAPSHOT_BIT)):
             raise FsError(errno.EINVAL)
-        record = await deleted.find(entry)
-        link = link_notes.RemovedLink(record.attr.ino, record.parent, record.stamp, record.name)
-        await self.names.note_removed_link(int(directory), link)
+        return int(directory), await deleted.find(entry)

@@ -17,6 +17,8 @@ The directory's extended attributes describe entries in JSON and accept commands
     user.cfs.purge                  write only: space-separated inode numbers to delete
     user.cfs.note                   write only: `DIRECTORY NAME`; leave a note for the entry NAME,
                                     created in DIRECTORY, before its file is restored elsewhere
+    user.cfs.marks                  write only: `DIRECTORY NAME`; give DIRECTORY those attributes of
+                                    the entry NAME that only the S3 gateway sees
     user.cfs.allowance              write only: 1 lets a recovery recreate directories beyond the
                                     volume's quota, for a minute at most; 0 ends that
 
@@ -97,6 +99,7 @@ INODE = b"user.cfs.inode."
 CHILDREN = b"user.cfs.children."
 PURGE = b"user.cfs.purge"
 NOTE = b"user.cfs.note"
+MARKS = b"user.cfs.marks"
 NAME_BYTES = 240
 """Maximum length of a trash entry name, so that with its prefix it is a valid xattr name."""
 PATHS_MAX = 100_000

@@ -63,7 +63,7 @@ class _Shown(NamedTuple):
     """A page of the trash that a user may see."""
 
     page: ObjectPage
-    inodes: dict[str, int]
+    entries: dict[str, DeletedEntry]
     """The trash entry behind each path of the page."""
 
 
@@ -209,6 +209,8 @@ class History:
         _require_versions(request)
         bucket, route = await self._own(request, admitted, path)
         route.check_addition(bucket.principal.caller)
+        entry, missing = shown.entries[path], len(route.parts) - len(route.directories)
+        await _check_deleted_folders(files, entry.parent, missing, bucket.principal.caller)
         names = tuple(filter(None, self._place(files, "").inside.split("/")))
         directories = {names: bucket.ino}
         for dentry, directory in zip(route.dentries, route.directories[1:], strict=True):
@@ -217,7 +219,7 @@ class History:
         restore = partial(
             undelete_authorized,
             self._place(files, path),
-            Authorized(shown.inodes[path], directories),
+            Authorized(entry.ino, directories),
             entries_max=TRASH_ENTRIES_MAX,
         )
         outcome = await trio.to_thread.run_sync(restore)
@@ -252,7 +254,7 @@ class History:
         following = entries[limit - 1].path if len(entries) > limit else ""
         is_partial = len(read) == TRASH_ENTRIES_MAX or visible.is_partial
         page = ObjectPage(entries=entries[:limit], next=following, partial=is_partial)
-        return _Shown(page, {entry.path: newest[entry.path].ino for entry in page.entries})
+        return _Shown(page, {entry.path: newest[entry.path] for entry in page.entries})
 
     def _place(self, files: Files, path: str) -> Place:
         namespace = self._local.access.namespace(self._requester.key)
@@ -323,6 +325,19 @@ class _Visibility:
         listable = self._listable.get(ino, False)
         self._listable |= dict.fromkeys(chain, listable)
         return listable
+
+
+async def _check_deleted_folders(files: Files, ino: int, count: int, caller: Caller | None) -> None:
+    """Refuse to recreate folders, from `ino` upwards, to which the user could not add an entry."""
+    for _ in range(count):
+        attr = await files.getattr(ino)
+        if caller and caller.uid != attr.uid and not _permits(attr, caller, access.WRITE):
+            raise S3Error(
+                "AccessDenied",
+                "the file was in a deleted folder in which you may not write; ask an "
+                "administrator to restore it",
+            )
+        ino = attr.parent
 
 
 def _require_versions(request: S3Request) -> None:

@@ -179,6 +179,8 @@ class _Undelete:
         self._entries = entries
         self._by_ino = {entry.ino: entry for entry in entries}
         self._outcome = Outcome()
+        self._with_hidden = {e.parent for e in entries if _is_hidden(e)}
+        """The directories that held S3 versions, or keys that are no paths."""
         self._plan = self._choose(place.inside)
         self._stack: list[_Directory] = []
         self._done: set[int] = set()
@@ -232,7 +234,7 @@ class _Undelete:
                 continue
             if not any(name.startswith(ONLY_BY_NAME) for name in names[len(top) :]):
                 plan[names] = entry
-            elif names[-1].startswith(_HIDDEN):
+            elif _is_hidden(entry):
                 hidden.add(entry.path)
         if self._authorized is not None and not plan:
             raise NotFound(f"{self._top} has left the trash meanwhile; see its listing")
@@ -381,6 +383,7 @@ class _Undelete:
                             entry.trash_path, "", directory.descriptor, destination=entry.path
                         )
                 finally:
+                    self._allowance.run(lambda: self._restore_marks(entry, directory))
                     self._allowance.run(
                         lambda: copy_attributes(self._calls, entry.trash_path, directory.descriptor)
                     )
@@ -390,6 +393,23 @@ class _Undelete:
         else:
             self._done.add(entry.ino)
             self._to_purge.append(entry)
+
+    def _restore_marks(self, entry: DeletedEntry, directory: _Directory) -> None:
+        """Keep a directory whose hidden objects stay in the trash from becoming an S3 object.
+
+        Any other keeps no mark: its own key `NAME/` was an empty file, which bypasses the trash.
+        """
+        try:
+            if entry.ino in self._with_hidden:
+                self._command("user.cfs.marks", directory, entry)
+        except OSError as error:
+            if error.errno != errno.EROFS:  # the mount runs an older release
+                raise
+
+    def _command(self, name: str, directory: _Directory, entry: DeletedEntry) -> None:
+        inode = inode_of(self._calls.stat(directory.descriptor).st_ino)
+        operands = b"%d %s" % (inode, os.fsencode(entry.trash_path.name))
+        self._calls.setxattr(entry.trash_path.parent, name, operands)
 
     # --- files
 
@@ -418,9 +438,7 @@ class _Undelete:
         last = self._by_ino.get(entry.file)
         if entry.is_note and last is not None and last.ino not in self._done:
             # The file is about to leave the trash, which would forget its last name.
-            inode = inode_of(self._calls.stat(directory.descriptor).st_ino)
-            order = b"%d %s" % (inode, os.fsencode(last.trash_path.name))
-            self._calls.setxattr(last.trash_path.parent, "user.cfs.note", order)
+            self._command("user.cfs.note", directory, last)
             del self._by_ino[last.ino]
         try:
             self._calls.rename(entry.trash_path, name, directory.descriptor)  # it never replaces
@@ -460,6 +478,10 @@ class _Undelete:
 
 def _names(path: str) -> _Names:
     return tuple(name for name in path.split("/") if name)
+
+
+def _is_hidden(entry: DeletedEntry) -> bool:
+    return entry.path.rpartition("/")[2].startswith(_HIDDEN)
 
 
 def _inode(calls: FileCalls, name: str, directory: _Directory) -> int | None:

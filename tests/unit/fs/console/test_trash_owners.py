@@ -1,7 +1,9 @@
 """A user's undelete restores the entry that was authorized, whatever has taken its path."""
 
 import os
+import stat
 from contextlib import nullcontext
+from functools import partial
 
 import pytest
 import trio
@@ -9,6 +11,7 @@ import trio
 from cfs.core import levels
 from cfs.core.errors import FsError, Refused
 from cfs.core.meta import commands
+from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.local_s3 import history
 from cfs.fs.local_s3.gateway import LocalGateway, Requester
 from cfs.fs.local_s3.objects import Objects
@@ -139,6 +142,49 @@ def test_deleted_parents_return_with_the_users_file_only(home):
         home.change(home.rmdir, path)
     home.served.do(home.trash.undelete, "a/b/mine")
     assert (home.owner("a/b/mine"), home.owner("a/b/other")) == (ANN.uid, None)
+
+
+@pytest.mark.parametrize("closed", ["a", "a/b"])
+@pytest.mark.parametrize(
+    ("owner", "mode", "is_restored"),
+    [(BOB, 0o755, False), (BOB, 0o1777, True), (ANN, 0o555, True)],
+    ids=["closed", "open", "own"],
+)
+def test_a_deleted_folder_takes_only_files_of_its_writers(home, closed, owner, mode, is_restored):
+    files = home.served.files
+    for path in "a", "a/b":
+        home.change(home.mkdir, path)
+    home.change(home.discard, "a/b/mine", ANN)
+    ino = home.served.do(files.walk, f"/home/{closed}").ino
+    home.change(partial(files.setattr, ino, uid=owner.uid, mode=mode))
+    for path in "a/b", "a":
+        home.change(home.rmdir, path)
+    with nullcontext() if is_restored else pytest.raises(S3Error, match="a deleted folder"):
+        home.served.do(home.trash.undelete, "a/b/mine")
+    assert (home.owner("a") is not None, home.owner("a/b/mine") == ANN.uid) == (is_restored,) * 2
+
+
+def test_an_undelete_turns_no_prefix_into_an_object(home):
+    s3 = home.served.client(ROOT)
+    for key in ("d/a//b", "d/old/v", "d/folder/", "d/f"):
+        s3.put_object(Bucket="home", Key=key, Body=b"" if key.endswith("/") else b"1")
+    s3.put_bucket_versioning(Bucket="home", VersioningConfiguration={"Status": "Enabled"})
+    s3.delete_object(Bucket="home", Key="d/old/v")
+    mount = home.served.do(home.served.world.client, "mount")  # it cannot see the gateway's marks
+
+    async def remove(parent, name):
+        attr = await mount.lookup(parent, name)
+        if not stat.S_ISDIR(attr.mode):
+            await mount.unlink(parent, name)
+            return
+        for entry in [entry async for page in mount.pages(attr.ino) for entry in page]:
+            await remove(attr.ino, entry.name)
+        await mount.rmdir(parent, name)
+
+    home.served.do(remove, home.served.do(mount.walk, "/home").ino, b"d")
+    home.served.do(mount.sync)
+    home.served.do(trio.to_thread.run_sync, undelete_at, Place(ClientCalls(mount, 1), "/home/d"))
+    assert [o["Key"] for o in s3.list_objects_v2(Bucket="home")["Contents"]] == ["d/f", "d/folder/"]
 
 
 def test_an_undelete_names_the_versions_that_it_leaves(home):
