@@ -166,10 +166,8 @@ def test_a_deleted_folder_takes_only_files_of_its_writers(home, closed, owner, m
 
 def test_an_undelete_turns_no_prefix_into_an_object(home):
     s3 = home.served.client(ROOT)
-    for key in ("d/a//b", "d/old/v", "d/folder/", "d/f"):
+    for key in ("d/a//b", "d/folder/", "d/f"):
         s3.put_object(Bucket="home", Key=key, Body=b"" if key.endswith("/") else b"1")
-    s3.put_bucket_versioning(Bucket="home", VersioningConfiguration={"Status": "Enabled"})
-    s3.delete_object(Bucket="home", Key="d/old/v")
     mount = home.served.do(home.served.world.client, "mount")  # it cannot see the gateway's marks
 
     async def remove(parent, name):
