@@ -27,6 +27,7 @@ from cfs.core.api.cluster import ClusterMap
 from cfs.core.errors import Refused
 from cfs.core.formats import UNREADABLE, Format
 from cfs.fs.disk.port import Directory
+from cfs.fs.store.volume import VOLUME_NAME
 from cfs.net.ports import Entropy
 
 _FORMAT = Format("the identity of a disk", "the disk stays as it is, out of use")
@@ -34,6 +35,7 @@ FORMAT = _FORMAT.version
 FILE_NAME = "cfs-disk.json"
 NAMES = (FILE_NAME, "cfs-disk.copy.json")
 _PROBE = "cfs-probe"
+_REMEDY = f"restore {FILE_NAME}, or remove the files of CFS and let the cluster repair the disk"
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
@@ -117,10 +119,12 @@ def _find(directory: Directory, name: str) -> tuple[Identity | None, list[Identi
         if identity is not None and identity.format != FORMAT:
             raise _FORMAT.later(identity.format)
     valid = next((identity for identity in copies if identity is not None), None)
-    if valid is None and (copies or any(each.endswith(".volume") for each in directory.names())):
+    if valid is None and copies:
+        raise Refused(f"{name} has no readable {FILE_NAME}: {_REMEDY}")
+    if valid is None and (volume := next(filter(VOLUME_NAME.fullmatch, directory.names()), None)):
         raise Refused(
-            f"{name} has volumes but no readable {NAMES[0]}: restore that file, or empty the"
-            " directory and let the cluster repair it"
+            f"{name} has no readable {FILE_NAME}, but {volume} is named like a file of CFS: if it "
+            f"is another program's, rename it or give CFS a new subdirectory; otherwise {_REMEDY}"
         )
     return valid, copies
 

@@ -59,7 +59,7 @@ _RUN_BYTES = 4 << 20
 _Forget = Callable[[int, int], None]
 _ReadNow = Callable[[int, int], bytes | bytearray | None]
 
-_NAME = re.compile(r"(\d{8,})\.volume")
+VOLUME_NAME = re.compile(r"(\d{8,})\.volume")
 _PLAUSIBLE_STEP = 1_000_000
 """The largest distance between file numbers that needs no evidence. It takes a PiB of writes."""
 _END_BYTES = 32 << 20
@@ -328,7 +328,7 @@ class VolumeLog:
 
     def _own_numbers(self) -> set[int]:
         """Return the numbers of the log's files, without names such as `20240101.volume`."""
-        matches = (_NAME.fullmatch(name) for name in self._directory.names())
+        matches = (VOLUME_NAME.fullmatch(name) for name in self._directory.names())
         own, previous = set(), 0
         for number in sorted({int(m[1]) for m in matches if m and m[0] == _name(int(m[1]))}):
             if number - previous <= _PLAUSIBLE_STEP or not self._is_foreign(number):

@@ -80,6 +80,17 @@ def test_an_unsafe_layout_creates_nothing(run, tmp_path, disks, options, message
     assert list(units.BASE_DIRECTORY.iterdir()) == []
 
 
+def test_another_programs_volume_is_refused_only_if_it_is_named_like_one_of_cfs(run, tmp_path):
+    (tmp_path / "a").mkdir()
+    (foreign := tmp_path / "a/20240101.volume").write_text("mine")
+    with pytest.raises(CfsError, match=r"20240101\.volume is named like .* rename it"):
+        run("a", "b")
+    foreign = foreign.rename(tmp_path / "a/1.volume")
+    with pytest.raises(Started):
+        run("a", "b")
+    assert foreign.read_text() == "mine"
+
+
 def test_a_disk_that_the_units_cannot_use_creates_nothing(run, tmp_path, monkeypatch):
     monkeypatch.setattr(units, "property_of", lambda _unit, _name: "")
     monkeypatch.setitem(unit_disks.SANDBOX, "PrivateTmp", ("hides", (str(tmp_path),)))
