@@ -10,6 +10,7 @@ import pytest
 
 from cfs.core.ids import shard_of
 from tests.system.cluster import cfs, run
+from tests.system.namespaces import release_mounts_except
 from tests.system.overlay import overlay
 
 CFS = f"{sys.executable} -m cfs.cli.main"
@@ -54,12 +55,13 @@ def test_an_overlay_on_a_mount_behaves_as_on_a_local_disk(top, tmp_path, spread)
 @pytest.mark.skipif(
     not all(map(shutil.which, ("podman", "runc", "busybox"))), reason="needs podman"
 )
-def test_podman_keeps_its_images_and_containers_on_a_mount(top, tmp_path):
+def test_podman_keeps_its_images_and_containers_on_a_mount(cluster, top, tmp_path):
     with tarfile.open(tmp_path / "image.tar", "w") as image:
         image.add(shutil.which("busybox"), "bin/busybox")
         image.add("/etc/os-release", "etc/link")
         image.add("/etc/passwd", "etc/old/passwd")
     script = f"""
+        {release_mounts_except(cluster.mount)}
         p() {{ podman --root {top}/storage --runroot /run/root --tmpdir /run/tmp \\
             --storage-driver overlay --runtime runc --cgroup-manager cgroupfs \\
             --events-backend none "$@"; }}
@@ -97,6 +99,7 @@ class Container:
 
     def run(self, command, *arguments, setup="true"):
         script = f"""
+            {release_mounts_except(self._mount)}
             mount --bind {self.inside} {self.view}; umount -il {self._mount}; cd {self.view}
             {setup}; cd {self.view}
             exec setpriv --bounding-set=-all --inh-caps=-all {command} "$@"

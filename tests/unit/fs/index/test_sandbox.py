@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+from tests.system.namespaces import UNSHARE_MOUNTS
+
 PROGRAM = """
 import os, socket, sys
 from pathlib import Path
@@ -59,7 +61,7 @@ def test_only_the_index_directory_and_libraries_are_accessible(tmp_path):
 
 
 def test_duckdb_can_read_its_limits_after_the_dentry_cache_shrinks(tmp_path):
-    own_proc = ["unshare", "--pid", "--fork", "--mount-proc"]
+    own_proc = [*UNSHARE_MOUNTS, "unshare", "--pid", "--fork", "--mount-proc"]
     if subprocess.run([*own_proc, "true"], capture_output=True, check=False).returncode:
         pytest.skip("needs a /proc of its own")
     done = subprocess.run(

@@ -11,6 +11,7 @@ import pytest
 from cfs.core.errors import Refused, Unavailable
 from cfs.fs.store import recovery
 from cfs.fs.store.jobs import Delete
+from tests.system.namespaces import UNSHARE_MOUNTS
 
 from .rig import Rig, delete, listing, make_put, read, segment_of, store
 from .test_drainer import NUMBERS, in_memory, run
@@ -69,7 +70,7 @@ def test_it_is_not_opened_if_its_index_would_take_too_much_memory(monkeypatch):
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_it_opens_on_a_real_file_system(tmp_path):
-    command = ["unshare", "--mount", sys.executable, "-c", ON_TMPFS, tmp_path]
+    command = [*UNSHARE_MOUNTS, sys.executable, "-c", ON_TMPFS, tmp_path]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stderr
 
