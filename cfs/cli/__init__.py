@@ -43,6 +43,7 @@ Nodes
     secret_input    reads the secret of an S3 key
     legacy_import   imports MinIO's keys below level 13
     saved_key       reads a saved master key or its shares
+    key_shares      splits the master key into shares, and combines them
     cache_options   the --cache-dir and --cache-size options
     metrics_option  the shared --metrics option
     smb_passwords   reads the password of an SMB or domain user

@@ -265,6 +265,8 @@ cfs install-system-files --remove
 cfs key combine ann.share bob.share eve.share --out /var/lib/cfs/meta/master.key
 # Rotate the master key; save the new one afterwards
 cfs key replace-master
+# On one machine: stop the old master key from opening the metadata mirror
+cfs key confirm --dir /var/lib/cfs/meta --master-key /media/usb/master.key
 # Use a new key for new data
 cfs key rotate
 # Re-encrypt one volume after a tenant's laptop was stolen

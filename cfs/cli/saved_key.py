@@ -24,7 +24,7 @@ SavedKey = Annotated[
 
 def read_saved_key(files: list[Path] | None) -> bytes | None:
     """Read a master key from one file or from its shares. Raises Refused, Malformed, OSError."""
-    from cfs.cli.commands.key import combine_key  # noqa: PLC0415 - slow import
+    from cfs.cli.key_shares import combine_key  # noqa: PLC0415 - slow import
 
     contents = []
     for path in files or ():

@@ -243,6 +243,7 @@ UNRECORDED = {
     "cfs class unassign",
     "cfs gateway allow-volumes",
     "cfs gateway forget",
+    "cfs key confirm",
     "cfs key replace-master",
     "cfs node add-disk",
     "cfs node discard-mirror",

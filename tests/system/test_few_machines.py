@@ -9,10 +9,12 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
+import lmdb
 import pytest
 
 from cfs.cli.commands.up import free_port
 from cfs.core.ids import ROOT_GROUP
+from cfs.core.meta import keys
 from cfs.core.root import records
 from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.membership.directory import NodeDirectory
@@ -225,6 +227,83 @@ def test_a_rotation_of_the_master_key_survives_a_lost_and_a_reverted_system_disk
 
 
 @pytest.mark.acceptance
+def test_the_saved_key_restores_all_processes_until_its_successor_is_confirmed(tmp_path, new_disk):
+    def workers():
+        return admin(cluster, "jobs", "--workers", "--json").stdout
+
+    disks = [new_disk() for _ in range(2)]
+    with running(tmp_path, "--meta", 1, "--shards", 2, *OPTIONS[4:], *as_options(disks)) as cluster:
+        meta = cluster.state / "meta1"
+        cfs("node", "processes", "meta1", 2, "--dir", cluster.state / "admin")
+        wait_for_mirror(cluster, 2)
+        admin(cluster, "set", "lock_grace_s", 1)
+        old = shutil.copy(meta / "master.key", tmp_path / "old.key")
+        assert "key confirm" in cfs("key", "replace-master", "--dir", meta.parent / "admin").stdout
+        until(lambda: "run cfs key confirm" in workers(), seconds=WAIT_S, what="the reminder")
+        write_durably(cluster.mount / "file", SECRET.encode())
+        right = NodeDirectory(meta).master_key()
+        NodeDirectory(meta).write_master_key(bytes(32))
+        until(lambda: workers().count("not the key in use") == 2, seconds=WAIT_S, what=workers)
+        NodeDirectory(meta).write_master_key(right)
+        new = lose_system_disk(cluster, disks)
+        assert "was replaced after this one was saved" in restore_meta(cluster, old, disks).stderr
+        cluster.up(*as_options(disks))
+        assert (cluster.mount / "file").read_text() == SECRET
+        assert "no longer open" in cfs("key", "confirm", "--dir", meta, "--master-key", new).stdout
+        until(lambda: "key confirm" not in workers(), seconds=WAIT_S, what="the reminder ends")
+        lose_system_disk(cluster, disks)
+        assert "does not open" in restore_meta(cluster, old, disks, check=False).stderr
+        restore_meta(cluster, new, disks)
+
+
+@pytest.mark.acceptance
+def test_a_restore_undoes_a_stale_read_on_which_later_changes_rest(tmp_path, new_disk):
+    def records():
+        return lmdb.open(str(cluster.state / "meta1/state"), map_size=1 << 30)
+
+    def flush():
+        cfs("umount", cluster.mount)
+        scrub(cluster, "--deep")
+        cluster.up()
+
+    disks = [new_disk() for _ in range(2)]
+    with running(tmp_path, *OPTIONS, *as_options(disks)) as cluster:
+        wait_for_mirror(cluster, 2)
+        (file := cluster.mount / "directory/file").parent.mkdir()
+        file.touch()
+        inode = keys.inode(file.stat().st_ino)
+        flush()
+        with records() as environment, environment.begin() as txn:
+            (stale,) = [pair for pair in txn.cursor() if pair[0][2:] == inode]
+        os.chown(file, 7, 7)
+        flush()
+        cluster.down()
+        cluster.up()  # the start has verified the records, and has cached none
+        with records() as environment, environment.begin(write=True) as txn:
+            txn.put(*stale)
+        scrub(cluster, "--report")  # any write makes the node leave its view of the store
+        file.chmod(0o600)
+        assert file.stat().st_uid == 0
+        write_durably(cluster.mount / "later", SECRET.encode())
+        scrub(cluster, "--deep")
+        until(
+            lambda: (
+                "run cfs node restore-meta" in admin(cluster, "jobs", "--workers", "--json").stdout
+            ),
+            seconds=WAIT_S,
+            what="the advice",
+        )
+        key = lose_system_disk(cluster, disks)
+        assert "has read stale records" in restore_meta(cluster, key, disks, check=False).stderr
+        restore_meta(cluster, key, disks, "--accept-loss")
+        cluster.up(*as_options(disks))
+        assert (file.stat().st_uid, file.stat().st_mode & 0o777) == (7, 0o600)
+        assert (cluster.mount / "later").read_text() == SECRET
+        wait_for_mirror(cluster, 2)
+        admin(cluster, "fsck")
+
+
+@pytest.mark.acceptance
 def test_changes_wait_and_reads_go_on_while_the_mirror_has_no_disk(tmp_path, new_disk):
     def is_reported():
         return "files cannot be changed" in admin(cluster, "jobs", "--workers", "--json").stdout
@@ -241,12 +320,16 @@ def test_changes_wait_and_reads_go_on_while_the_mirror_has_no_disk(tmp_path, new
                 writing = pool.submit(write_durably, cluster.mount / "new", SECRET.encode())
                 until(is_reported, seconds=WAIT_S, what="the report")
                 assert (cluster.mount / "old").read_text() == SECRET
+                setting = ("admin", "set", "grace_s", 77, "--dir", cluster.state / "admin")
+                assert "so it was not made" in cfs(*setting, check=False).stderr
                 assert not writing.done()
             writing.result(2 * WAIT_S)
+        cfs(*setting)
         wait_for_mirror(cluster, 2)
         restore_meta(cluster, lose_system_disk(cluster, disks), disks)
         cluster.up(*as_options(disks))
         assert (cluster.mount / "new").read_text() == SECRET
+        assert re.search(r"grace_s +77 ", admin(cluster, "settings").stdout)
 
 
 @pytest.mark.acceptance

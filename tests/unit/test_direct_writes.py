@@ -28,8 +28,7 @@ REASONS = {
     "they sync through the port; see `contract/test_power_failures.py`": """
         fs/backup/directory.py fs/kv/lmdb_store.py fs/kv/sqlite_store.py fs/store/index_files.py""",
     "the metadata mirror, which has its own tests of power failures": """
-        fs/meta/mirror/copy_format.py fs/meta/mirror/directory.py fs/meta/mirror/keeper.py
-        fs/recovery/mirror_restore.py""",
+        fs/meta/mirror/copy_format.py fs/meta/mirror/directory.py fs/recovery/mirror_restore.py""",
 }
 CREATING = {"write_bytes", "write_text", "touch", "mkdir", "makedirs", "symlink_to", "rename"}
 COPYING = {"shutil.move", "shutil.copy", "shutil.copy2", "shutil.copyfile", "shutil.copytree"}

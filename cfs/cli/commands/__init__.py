@@ -20,7 +20,7 @@ events            admin events
 explain           explain
 index             admin query, top-users, top-dirs, find, stale, index
 jobs              admin jobs, admin job; following a job's progress
-key               key split, combine, rotate, replace-master
+key               key split, combine, rotate, replace-master, confirm
 links             admin links
 lost              node lost, tokens
 maintenance       node maintenance

@@ -28,13 +28,13 @@ def discard_mirror(
     get those changes back, run `cfs node restore-meta` instead. Run this on the node's machine.
     """
     from cfs.fs.meta.mirror.copy_format import discard  # noqa: PLC0415 - slow import
-    from cfs.fs.meta.mirror.directory import DIRECTORY, OWN_FILES, RealMirrorDirectory  # noqa: PLC0415
+    from cfs.fs.meta.mirror.directory import COPY_FILES, DIRECTORY, RealMirrorDirectory  # noqa: PLC0415
 
     paths = list(dict.fromkeys(path.absolute() for path in copies))
     for path in paths:
         if (
             path.parent.name != DIRECTORY
-            or not OWN_FILES.fullmatch(path.name)
+            or not COPY_FILES.fullmatch(path.name)
             or not path.is_file()
         ):
             raise NotFound(

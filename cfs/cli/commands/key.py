@@ -1,44 +1,36 @@
-"""`cfs key`: split and combine the master key, and rotate encryption keys.
-
-The master key (32 bytes) decrypts the root group's secrets: the volume keys and the CA key. Each
-half is split separately with pycryptodome's Shamir scheme over GF(2^128). Any `threshold` shares
-reconstruct the key, and fewer reveal nothing. A share is one line of text, protected by a CRC-32C:
-
-    cfs-share-1 THRESHOLD INDEX SPLIT HALVES CRC       numbers decimal, the rest hexadecimal
-
-`SPLIT` is the key's 4-byte BLAKE2b digest. It prevents mixing shares of different keys, and detects
-a wrongly reconstructed key.
-"""
+"""`cfs key`: split, combine and confirm the master key, and rotate encryption keys."""
 
 from __future__ import annotations
 
 from contextlib import suppress
-from hashlib import blake2b
 from pathlib import Path
 from typing import Annotated
 
 import typer
-from crc32c import crc32c
-from Crypto.Protocol.SecretSharing import Shamir
 
 from cfs.cli.calls import call_admin
 from cfs.cli.commands.jobs import ADMIN, Detach, Directory, MaxRate, resume_or_start
+from cfs.cli.commands.status import fetch
+from cfs.cli.key_shares import combine_key, fingerprint, split_key
+from cfs.cli.node_files import acting_as_owner
 from cfs.cli.output.backups import old_keys
 from cfs.cli.output.report import Events, Json, report
 from cfs.cli.propagation import wait_for_clients
+from cfs.cli.saved_key import read_saved_key
+from cfs.cli.waiting import poll_while
 from cfs.core.api import admin
-from cfs.core.errors import Malformed, Refused
-from cfs.fs.disk.whole import make_directory, write_whole
-from cfs.fs.display.escaping import one_line
-from cfs.fs.membership.directory import NodeDirectory
+from cfs.core.errors import Refused
+from cfs.core.levels import KEY_ESCROW
+from cfs.fs.disk.whole import RealStateFile, make_directory, write_whole
+from cfs.fs.display.escaping import one_line, quoted
+from cfs.fs.membership.directory import SAVED_KEY, NodeDirectory
+from cfs.fs.node import processes
 from cfs.fs.node.saved_text import read_secret
-from cfs.net.wrapping import MASTER_KEY_BYTES
 
 MASTER_KEY_JOB = "master-key"
 RESEAL_JOB = "reseal"
-_TAG = "cfs-share-1"
-_HALF = MASTER_KEY_BYTES // 2
-KEEPERS_MAX = 255
+RELEASE_S = 30.0
+"""How long `confirm` waits for a running node to remove the key from its escrow."""
 
 app = typer.Typer(help="Split, combine and rotate encryption keys.", no_args_is_help=True)
 
@@ -66,7 +58,7 @@ def split(
     make_directory(out)
     files = [out / f"share-{number + 1}-of-{keepers}" for number in range(keepers)]
     for file in filter(Path.exists, files):
-        if file.read_bytes().split()[3:4] != [_fingerprint(key).encode()]:
+        if file.read_bytes().split()[3:4] != [fingerprint(key).encode()]:
             raise Refused(
                 f"{file} exists and is not a share of this key, so older backups may need it: "
                 "choose another directory with --out"
@@ -157,58 +149,46 @@ def replace_master(directory: Directory = ADMIN, as_json: Events = False) -> Non
         "key split or cfs admin backup --with-key\nold shares and copies only decrypt "
         "old backups: destroy them together with those backups"
     )
+    status = fetch(directory)
+    beats = (node.heartbeat for node in status.nodes if node.heartbeat)
+    if status.map.level >= KEY_ESCROW and any(b.counters.get("mirror_copies") for b in beats):
+        typer.echo(
+            "the old key also opens the metadata mirror, until you show the saved new one to cfs "
+            "key confirm"
+        )
     with suppress(Refused):  # a root leader of an older release has no full backups
         for destination in call_admin(directory, admin.BackupStatus()).destinations:
             for line in old_keys(destination):
                 typer.echo(one_line(f"{destination.location}: {line}"))
 
 
-def split_key(key: bytes, keepers: int, threshold: int) -> list[str]:
-    """Split a key into shares, any `threshold` of which reconstruct it. Raises Malformed."""
-    if len(key) != MASTER_KEY_BYTES:
-        raise Malformed(f"a master key has {MASTER_KEY_BYTES} bytes, not {len(key)}")
-    if not 2 <= threshold <= keepers <= KEEPERS_MAX:
-        raise Malformed("choose a threshold between 2 and the number of keepers (at most 255)")
-    halves = [
-        Shamir.split(threshold, keepers, key[:_HALF]),
-        Shamir.split(threshold, keepers, key[_HALF:]),
-    ]
-    name = _fingerprint(key)
-    shares = []
-    for (index, first), (_, second) in zip(*halves, strict=True):
-        body = f"{_TAG} {threshold} {index} {name} {(first + second).hex()}"
-        shares.append(f"{body} {crc32c(body.encode()):08x}")
-    return shares
+@app.command()
+def confirm(
+    directory: Annotated[Path, typer.Option("--dir", help="A metadata node's directory.")],
+    master_key: Annotated[
+        list[Path], typer.Option(help="The saved master key, or a share of it (repeatable).")
+    ],
+    as_json: Json = False,  # noqa: FBT002
+) -> None:
+    """Confirm that the master key has been saved, so that earlier keys no longer open the mirror.
 
+    With fewer than three metadata nodes, the key from before `cfs key replace-master` still
+    restores the metadata mirror, in case the system disk fails before the new key is saved. Run
+    this on each metadata node, with the copy that you keep off the machine.
+    """
+    from cfs.fs.meta.mirror import history  # noqa: PLC0415 - slow import
 
-def combine_key(shares: list[str]) -> bytes:
-    """Reconstruct the master key from its shares. Raises Malformed, Refused."""
-    parts: dict[int, bytes] = {}
-    names: set[str] = set()
-    needed = 0
-    for share in shares:
-        words = share.split()
-        body, _, crc = " ".join(words).rpartition(" ")
-        if len(words) != 6 or words[0] != _TAG or f"{crc32c(body.encode()):08x}" != crc:
-            raise Malformed(
-                f"'{body[:30]}...' is not a share, or was changed; copy the entire line"
-            )
-        needed = int(words[1])
-        names.add(words[3])
-        parts[int(words[2])] = bytes.fromhex(words[4])
-    if len(names) != 1:
-        raise Refused("these are shares of different keys; use shares from one 'cfs key split'")
-    if len(parts) < needed:
-        raise Refused(f"{len(parts)} different shares where {needed} are needed; add more")
-    chosen = list(parts.items())[:needed]
-    key = b"".join(
-        Shamir.combine([(index, part[at : at + _HALF]) for index, part in chosen])
-        for at in (0, _HALF)
-    )
-    if _fingerprint(key) != names.pop():
-        raise Refused("the combined key fails its checksum: one of the shares is wrong")
-    return key
-
-
-def _fingerprint(key: bytes) -> str:
-    return blake2b(key, digest_size=4).hexdigest()
+    saved, own = read_saved_key(master_key), directory / "master.key"
+    with acting_as_owner(directory):
+        key = NodeDirectory(directory).settled_master_key()
+    if saved != key:
+        raise Refused(f"this is not the key in {quoted(own)}: save that file again")
+    if any(map(own.samefile, master_key)):
+        raise Refused(f"{quoted(own)} is the node's own file: name a copy that is kept elsewhere")
+    with acting_as_owner(directory):
+        write_whole(directory / SAVED_KEY, history.digest_of(key).encode(), mode=0o600)
+        runs = RealStateFile(directory / history.FILE_NAME)
+        wait_s = RELEASE_S if processes.running(directory) else 0
+        is_pending = bool(poll_while(lambda: history.read(runs).escrow, bool, wait_s))
+    effect = "once the node runs, " * is_pending + "earlier keys no longer open its mirror"
+    report("confirmed", f"this is the node's master key; {effect}", as_json=as_json)

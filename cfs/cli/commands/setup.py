@@ -97,6 +97,8 @@ def setup(
     machine = joining.JoinOptions(name=member.name, host=host, domain=current.domain, disks=paths)
     for role in ROLES:
         _join(role, machine)
+        if role == Role.STORAGE and not is_new:  # revocations wait until the mirror has its disks
+            units.start([units.unit_for(role)], as_json=as_json)
     _name_console(host)
     units.start([*map(units.unit_for, ROLES), CONSOLE_UNIT], as_json=as_json)
     status = _settled_status(admin, member.node_id)

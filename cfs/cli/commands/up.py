@@ -259,13 +259,16 @@ def _start_cluster(
     if is_restored:
         members.create_admin(state / "meta1", state / "admin", "admin")
     new = [(role, name) for role, name in wanted if not (state / name / FILE_NAME).exists()]
-    joining = new if (state / "client" / FILE_NAME).exists() else [*new, ("client", "client")]
+    client = [] if (state / "client" / FILE_NAME).exists() else [("client", "client")]
+    joining = new if is_restored else new + client
     if joining:
         _until_answering(state)
     for role, node_name in joining:  # before the new processes keep the machine busy
         _join(state, role, node_name, disks.get(node_name, ()))
     for problem in _start_all(state, new, addresses).values():
         raise problem
+    if is_restored and client:  # its revocation waits until the mirror has found its disks
+        _join(state, *client[0])
     _until_ready(state, [] if is_restored else new)  # a data disk may have been lost too
     if (state / UNOWNED_FILE).exists():
         trio.run(_own_root, state / "admin")

@@ -89,6 +89,8 @@ class Checked(msgspec.Struct, frozen=True):
 
     path: str
     is_intact: bool
+    is_stale: bool = False
+    """Whether its damage is a stale read of the node, which only a restore undoes."""
 
 
 class SourceChecked(msgspec.Struct, frozen=True):
@@ -160,6 +162,8 @@ class Machine:
     def __init__(self, own_drives: frozenset[str], *, is_rebuilt: bool) -> None:
         self.damaged: set[str] = set()
         """The live copies that have failed a check."""
+        self.stale: set[str] = set()
+        """Those of them that have taken over a stale read."""
         self.is_source_damaged = False
         self._own_drives = own_drives
         self._is_rebuilt = is_rebuilt
@@ -179,9 +183,10 @@ class Machine:
                 return self._observe(event)
             case Checked(path, is_intact=True):
                 self._intact[path] = self._task_round
-            case Checked(path):
+            case Checked(path, is_stale=is_stale):
                 self._intact.pop(path, None)
                 self.damaged.add(path)
+                self.stale |= {path} if is_stale else set()
             case SourceChecked(is_intact):
                 self.is_source_damaged = not is_intact
             case _:
@@ -202,6 +207,7 @@ class Machine:
         if not now.wanted:
             self.is_source_damaged = False
             effects += (Delete(copy.path) for copy in older if not _is_held(copy, now))
+            effects += (Outdate(c.path) for c in older if _is_held(c, now) and c.is_marked_current)
             return [*effects, *(Retire(copy.path) for copy in now.live)]
         return effects + self._maintain(now, older)
 
@@ -234,6 +240,7 @@ class Machine:
         live = {copy.path for copy in now.live}
         present = live | {copy.path for copy in now.stored}
         self.damaged &= live
+        self.stale &= live
         self._intact = {path: at for path, at in self._intact.items() if path in live}
         self._surplus = {path: at for path, at in self._surplus.items() if path in present}
 
@@ -277,7 +284,8 @@ class Machine:
         if self.is_source_damaged:
             sound = [c for c in now.live if c.is_complete and c.path not in self.damaged]
             if self._repaired_s is not None and abs(now.now_s - self._repaired_s) < RETRY_S:
-                if outgrown := [c for c in sound if c.size > 2 * _size_limit(c, now)]:
+                restorable = [*sound, *(c for c in now.live if c.path in self.stale)]
+                if outgrown := [c for c in restorable if c.size > 2 * _size_limit(c, now)]:
                     self._stop = Stop(outgrown[0].path, is_newer=False)
                 return self._stop
             self._repaired_s = now.now_s

@@ -4,7 +4,7 @@ A node that goes on without a copy marks it if its disk allows that, and otherwi
 out of the frames of the other copies. So a copy cannot speak for itself: the proof needs the end of
 every copy that might have outlived it. A node that loses all its copies can tell none of them. So
 the proof needs `QUORUM` copies that are marked as current, and a node which may have left that many
-behind acknowledges no change of a file until it has a copy again.
+behind acknowledges no change until it has a copy again, or has left a note that it has none.
 """
 
 from __future__ import annotations

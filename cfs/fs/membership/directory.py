@@ -12,6 +12,7 @@
     resolved                  the last addresses of host names, a cache; see `cfs.net.resolver`
     master.key                metadata nodes: 32 bytes that wrap the root group's secrets, 0600
     master.next               the new master key during a rotation; see `root.cluster.keys.master`
+    master.saved              the hash of the key that `cfs key confirm` has last seen, as text
     session.key               after a rotation: 32 bytes from which session numbers derive, 0600
     genesis                   first metadata node: the command that creates the cluster, until it is
                               applied
@@ -59,6 +60,7 @@ IF_ALONE = (
 )
 BEFORE_RESTORE = "before-restore"
 AWAITS_MAP = "awaits-map"
+NEXT_KEY, SAVED_KEY = "master.next", "master.saved"
 _MAP_DECODER = msgspec.msgpack.Decoder(ClusterMap)
 
 
@@ -240,17 +242,18 @@ class NodeDirectory:
 
     def next_master_key(self) -> bytes:
         """Read the new master key of a rotation in progress; empty if there is none."""
-        return _read(self.path / "master.next") or b""
+        return _read(self.path / NEXT_KEY) or b""
 
     def write_next_master_key(self, key: bytes) -> None:
         """Store the new master key durably, beside the current one."""
-        write_whole(self.path / "master.next", key, mode=0o600)
+        self.write_session_key(self.session_key())  # the mirror needs it before the promotion
+        write_whole(self.path / NEXT_KEY, key, mode=0o600)
 
     def promote_master_key(self, key: bytes) -> None:
         """Overwrite the current master key with the new one, which the caller has verified."""
         self.write_session_key(self.session_key())
         self.write_master_key(key)
-        remove_file(self.path / "master.next")
+        remove_file(self.path / NEXT_KEY)
 
     def session_key(self) -> bytes:
         """Return the key that authenticates client session ids.

@@ -15,8 +15,10 @@ import trio
 from cfs.core import levels
 from cfs.core.api.cluster import Role
 from cfs.core.errors import CfsError, Refused, Unavailable
-from cfs.core.ids import ROOT_GROUP
-from cfs.core.kv import ViewableStore
+from cfs.core.ids import ROOT_GROUP, SERIAL_MAX, ShardId, SiteId, make_ino
+from cfs.core.kv import Reader, ViewableStore
+from cfs.core.meta import keys
+from cfs.core.meta.records import STATE
 from cfs.core.place.replicas import REPLICAS
 from cfs.core.root import restore_hold
 from cfs.fs.disk import media
@@ -32,6 +34,7 @@ from cfs.fs.meta.mirror.directory import RealMirrorDirectory
 from cfs.fs.meta.mirror.keeper import Mirror, MustRestore, Need, advance
 from cfs.fs.meta.mirror.survey import MasterKey, Members
 from cfs.fs.meta.replicas.host import Host
+from cfs.fs.meta.state.group_record import decode_group, meta_key, pack_slot
 from cfs.fs.meta.state.state import State
 from cfs.fs.node.key_check import opens_secrets
 from cfs.fs.node.mirrored_files import MasterKeyFile, MirroredFiles
@@ -53,7 +56,8 @@ STORAGE_DIRECTORIES = ("storage", "storage1")
 class MetaMirror(ports.Mirror):
     """Wraps a process's log directory and state store, and keeps their mirror.
 
-    `is_key_in_use` confirms a new master key. A `rebuilt` node may be behind its mirror.
+    `is_key_in_use` confirms a new master key of the main process. A `rebuilt` node may be behind
+    its mirror.
     """
 
     def __init__(
@@ -74,8 +78,8 @@ class MetaMirror(ports.Mirror):
         self._node = process.view.node(process.member.node_id)
         if not isinstance(process.ports, SystemPorts):
             return
-        self._home = SystemHome(process, is_key_in_use)
         parent = self._node.parent if self._node is not None else 0
+        self._home = SystemHome(process, None if parent else is_key_in_use)
         self._mirror = Mirror(
             self._home,
             Owner(process.member.cluster_id, process.member.node_id, parent),
@@ -90,7 +94,7 @@ class MetaMirror(ports.Mirror):
     def open_log(self, open_log: Callable[[Directory], Wal]) -> Wal:
         """Open the log, with the mirror's help if it is damaged. Raises Corrupt."""
         if self._mirror is not None and self._wanted(None):
-            return self._mirror.open_log(open_log)
+            return self._mirror.open_log(open_log, self._must_verify)
         return open_log(self._log_directory)
 
     def check_key(self, log: Wal, state: State) -> None:
@@ -123,7 +127,7 @@ class MetaMirror(ports.Mirror):
         return {} if self._mirror is None else {"mirror_copies": len(self._mirror.complete)}
 
     def may_be_behind(self) -> bool:
-        """Return whether a data disk may have later changes, whose file data looks like garbage."""
+        """Return whether a restore of the mirror may need file data that looks like garbage."""
         return self._mirror is not None and self._mirror.may_be_behind
 
     def has_unseen_disk(self) -> bool:
@@ -135,7 +139,7 @@ class MetaMirror(ports.Mirror):
         return self._mirror is not None and self._mirror.may_have_gone_back
 
     def require_copy(self) -> None:
-        """Raise Unavailable while a change of a file must not be acknowledged."""
+        """Raise Unavailable while a change must not be acknowledged."""
         if self._mirror is not None and self._mirror.must_wait:
             raise Unavailable("no data disk can hold the metadata mirror; see cfs status")
 
@@ -168,6 +172,9 @@ class MetaMirror(ports.Mirror):
         except CfsError:
             return False
         return True
+
+    def _must_verify(self, group: int) -> bool:
+        return may_reuse_numbers(self.store, group, SiteId(self._process.view.map.site))
 
     async def _complete(self, task: Iterator[None]) -> None:
         is_unfinished = True
@@ -235,16 +242,23 @@ class MetaMirror(ports.Mirror):
 
 
 class SystemHome:
-    """The real directory of a metadata process, and its machine; implements `keeper.Home`."""
+    """The real directory of a metadata process, and its machine; implements `keeper.Home`.
 
-    def __init__(self, process: Process, is_key_in_use: Callable[[bytes], bool]) -> None:
+    A shard process has no `is_key_in_use`, and takes only the key that its main process records.
+    """
+
+    def __init__(self, process: Process, is_key_in_use: Callable[[bytes], bool] | None) -> None:
         self.path = process.node_directory.path
         self.drives = media.hardware_of(self.path).drives
         self.history: StateFile = RealStateFile(self.path / history.FILE_NAME)
         self._process = process
         self._mount_point = media.mount_point(self.path)
         self._files = MirroredFiles(self.path)
-        self.key = MasterKeyFile(process.directory / "master.key", is_key_in_use)
+        self.key = MasterKeyFile(
+            process.directory / "master.key",
+            is_key_in_use or self._is_key_of_main,
+            checks_start=is_key_in_use is not None,
+        )
         self._list_fault = ""
 
     def list_disks(self) -> dict[str, str] | None:
@@ -300,6 +314,12 @@ class SystemHome:
         ]
         return list(filter(None, [*files, self.key.damage, self._list_fault]))
 
+    def _is_key_of_main(self, key: bytes) -> bool:
+        if self._process.view.map.level < levels.KEY_GENERATIONS:
+            return True
+        recorded = history.read(RealStateFile(self._process.directory / history.FILE_NAME)).key
+        return recorded is not None and recorded[1] == history.digest_of(key)
+
     def _storage_directories(self) -> list[Path]:
         directory = self._process.directory.absolute()
         if configured := self._process.configuration.meta.storage_dir:
@@ -308,3 +328,17 @@ class SystemHome:
 
     def _is_of_this_cluster(self, storage: Path) -> bool:
         return NodeDirectory(storage).membership().cluster_id == self._process.member.cluster_id
+
+
+def may_reuse_numbers(store: Reader, group: int, site: SiteId) -> bool:
+    """Return whether a group's counters may be stale. No restore undoes the reuse of a number.
+
+    The root group has many counters, and is small. A shard's is compared with its inodes.
+    """
+    if group == ROOT_GROUP or (header := store.get(meta_key(group))) is None:
+        return True
+    prefix, shard = pack_slot(decode_group(header).slot), ShardId(group - 1)
+    state = store.get(prefix + keys.STATE)
+    serial = 0 if state is None else STATE.decode(state).serial
+    first, last = (prefix + keys.inode(make_ino(site, shard, n)) for n in (serial + 1, SERIAL_MAX))
+    return any(store.scan(first, last))

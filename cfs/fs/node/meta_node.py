@@ -270,9 +270,7 @@ class MetaNode:
             self.state = State(self.mirror.store)
 
     def _is_key_in_use(self, key: bytes) -> bool:
-        """Confirm a new master key. Only the main process knows it other than from its file."""
-        if not self.IS_MAIN:
-            return True
+        """Confirm a new master key of the main process."""
         vault = self.root_server.vault
         return key in (vault.next_key, vault.master_key)  # in the order of a promotion
 

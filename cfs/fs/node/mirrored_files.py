@@ -22,7 +22,7 @@ from cfs.core.errors import CfsError, Corrupt
 from cfs.core.formats import has_check
 from cfs.fs.disk.whole import write_whole
 from cfs.fs.membership import envelope, moves
-from cfs.fs.membership.directory import decode_map
+from cfs.fs.membership.directory import NEXT_KEY, SAVED_KEY, decode_map
 from cfs.fs.meta.log import log_owner
 from cfs.fs.meta.mirror import history
 from cfs.fs.meta.mirror.copies import describe
@@ -37,7 +37,7 @@ _CONSTANT = (
     f"wal/{log_owner.FILE_NAME}",
     f"state/{log_owner.STATE_NAME}",
 )
-_TEMPORARY = ("genesis", "moves", "master.next")
+_TEMPORARY = ("genesis", "moves", NEXT_KEY, SAVED_KEY)
 _IDENTITY = ("identity/ca.pem", "identity/identity.pem")
 MEMBER = "identity/member"
 NAMES = (
@@ -125,14 +125,18 @@ class MirroredFiles:
 class MasterKeyFile:
     """The master key in a node's directory. Raises OSError.
 
-    A changed key counts only if the file has been replaced, and the key `is_in_use`.
+    A changed key counts only if the file has been replaced, and the key `is_in_use`. Unless the
+    process checks the key of its start itself, that one is wrong too until it `is_in_use`.
     """
 
-    def __init__(self, path: Path, is_in_use: Callable[[bytes], bool]) -> None:
+    def __init__(
+        self, path: Path, is_in_use: Callable[[bytes], bool], *, checks_start: bool = True
+    ) -> None:
         self.damage = ""
         self._path = path
         self._is_in_use = is_in_use
-        self._is_wrong = False
+        self._checks_start = checks_start
+        self._is_wrong = not checks_start
         self._intact = _read(path)
         if len(self._intact.data) != MASTER_KEY_BYTES:
             raise Corrupt(f"{path} is no master key")
@@ -144,10 +148,12 @@ class MasterKeyFile:
     def read(self) -> MasterKey:
         """Return the last intact key."""
         fault = ""
+        if self._is_wrong and not self._checks_start:
+            self._is_wrong = not self._is_in_use(self._intact.data)
         try:
             if (found := _read(self._path)).data != self._intact.data:
-                is_new = found.inode != self._intact.inode and len(found.data) == MASTER_KEY_BYTES
-                if is_new and self._is_in_use(found.data):
+                is_new = self._is_wrong or found.inode != self._intact.inode
+                if is_new and len(found.data) == MASTER_KEY_BYTES and self._is_in_use(found.data):
                     self._intact, self._is_wrong = found, False
                 else:
                     fault = "it is not the key in use"

@@ -9,6 +9,7 @@ first_start asks the storage nodes for both, before a restored node serves
 quorum      makes a surviving metadata node the only voter
 mirror_choice chooses the copy of a mirror to restore, and says what it may lack
 mirror_salvage pieces a damaged copy of a mirror together
+mirror_redo executes the log of a copy again, if its node has read stale records
 mirror_restore recreates a metadata node from its mirror on the data disks
 port        the interfaces of backup stores and progress displays
 directory   a backup store in a local directory

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from cfs.core.errors import Corrupt, NotFound, Refused
 from cfs.core.mirror import lineage, proof
 from cfs.core.mirror.lineage import Run, Verdict
-from cfs.fs.meta.mirror import history
+from cfs.fs.meta.mirror import escrow, history
 from cfs.fs.meta.mirror.copies import describe
 from cfs.fs.meta.mirror.copy_format import (
     CURRENT,
@@ -31,9 +31,14 @@ from cfs.fs.meta.mirror.copy_format import (
 from cfs.fs.meta.mirror.directory import DIRECTORY, MirrorDirectory
 from cfs.fs.meta.mirror.ending import Empty, Locked, Readable, read_ending
 from cfs.fs.meta.mirror.replay import Replay
+from cfs.fs.recovery import mirror_redo
 from cfs.fs.recovery.mirror_salvage import salvage
 
 _ADD_DISKS = "add every data disk with --disk, or restore a backup with cfs admin restore"
+_STALE = (
+    "the node has read stale records from its disk, so its log is executed again on the true ones, "
+    "with which some changes may conflict"
+)
 
 
 class Choice(NamedTuple):
@@ -45,6 +50,10 @@ class Choice(NamedTuple):
     """The reasons why it may lack acknowledged changes. It is current if there are none."""
     is_outdated: bool
     """Whether it is known to lack some."""
+    master_key: bytes
+    """The key that opens it: the saved one, or a later one from its `escrow`."""
+    redo: list[mirror_redo.Redo]
+    """The groups whose records must be rebuilt from its log."""
 
 
 class Chooser:
@@ -71,9 +80,11 @@ class Chooser:
         self._locked: dict[Path, Header] = {}
         self._damaged: list[Readable] = []
         self._salvaged: Replay | None = None
-        self._master_key = master_key
+        self._redo: dict[Path, list[mirror_redo.Redo]] = {}
+        self._keys = escrow.keys_from(master_key, self._directories.values())
+        self._key_of: dict[Path, bytes] = {}
         for directory in self._directories.values():
-            self._read_disk(directory, master_key)
+            self._read_disk(directory)
         self._later = [path for path, header in self._locked.items() if self._is_later(header)]
         """The copies under another master key that may have later changes than all others."""
         for path in self._later:
@@ -113,6 +124,8 @@ class Chooser:
         own = self._of(node_id)
         copy, replay = self._best([each for each in own if each.last.is_complete], node_id)
         doubts = [f"{copy.path} has damage from its source: {replay.damage}"] * bool(replay.damage)
+        if copy.path in self._redo:
+            doubts = [_STALE]
         if rivals := self._earlier(copy, replay, Verdict.NEWER):
             # The node stopped for these, and could have gone on with the others without a restore.
             doubts.append(
@@ -146,10 +159,15 @@ class Chooser:
             fact = f"{'; '.join(doubts)}; changes after {format_time(copy)} may be missing"
             advice = "add every data disk with --disk, or give those changes up with --accept-loss"
             raise Refused(self._text(fact, advice))
-        return Choice(copy, replay, doubts, is_outdated or bool(rivals))
+        key, redo = self._key_of[copy.path], self._redo.get(copy.path, [])
+        return Choice(copy, replay, doubts, is_outdated or bool(rivals), key, redo)
 
-    def settle(self, choice: Choice) -> None:
-        """Mark a process's other copies, so that they are not resumed and do not stop the node."""
+    def settle(self, choice: Choice, master_key: bytes) -> None:
+        """Mark a process's other copies, so that they are not resumed and do not stop the node.
+
+        `master_key` is the one with which the node starts.
+        """
+        later_keys = self._keys[self._keys.index(master_key) + 1 :]
         chosen = choice.copy
         rivals = self._earlier(chosen, choice.replay, Verdict.NEWER)
         node_id = chosen.header.owner.node_id
@@ -158,7 +176,8 @@ class Chooser:
         for copy in self._of(node_id):
             is_behind = (chosen.ending.run, 0) <= copy.last.position < chosen.last.position
             is_cut = copy is chosen and bool(choice.replay.damage)  # its log may lose its tail
-            if copy.last.position > chosen.last.position or copy in rivals or is_cut:
+            is_later = copy.last.position > chosen.last.position or copy in rivals
+            if is_later or is_cut or self._key_of[copy.path] in later_keys:
                 marks[copy.path] = REJECTED
             elif copy.path.suffix == CURRENT and (is_behind or copy in self._damaged):
                 marks[copy.path] = OUTDATED
@@ -168,7 +187,7 @@ class Chooser:
             except OSError as error:
                 self.warnings.append(f"{path} cannot be renamed: {describe(error)}")
 
-    def _read_disk(self, directory: MirrorDirectory, master_key: bytes) -> None:
+    def _read_disk(self, directory: MirrorDirectory) -> None:
         if (disk := directory.identity()) is None:
             raise NotFound(f"{directory.disk} is no data disk: mount the disk there, or omit it")
         self._disk_ids.add(disk.disk_id)
@@ -179,7 +198,7 @@ class Chooser:
                     continue
                 header = Header.read(file)
                 if header.owner.cluster_id.hex() == disk.cluster_id:
-                    self._copies.append(read_ending(file, header, master_key))
+                    self._copies.append(self._read_ending(file, header))
             except Empty:
                 continue
             except (Corrupt, OSError) as error:
@@ -188,6 +207,14 @@ class Chooser:
                 if header and isinstance(error, Locked):
                     self._locked[path] = header
                 self.warnings.append(f"{path} cannot be used: {describe(error)}")
+
+    def _read_ending(self, file: Reader, header: Header) -> Readable:
+        for key in self._keys[:-1]:
+            with suppress(Locked):
+                self._key_of[file.path] = key
+                return read_ending(file, header, key)
+        self._key_of[file.path] = self._keys[-1]
+        return read_ending(file, header, self._keys[-1])
 
     def _is_later(self, locked: Header) -> bool:
         generations = [c.header.generation for c in self._copies if c.header.owner == locked.owner]
@@ -224,7 +251,7 @@ class Chooser:
             if best is None or _rank(copy)[:2] > _rank(best[0])[:2]:
                 others = [other for other in self._of(node_id) if other is not copy]
                 with suppress(Corrupt, OSError):
-                    found = salvage(copy, others, self._open, self._master_key)
+                    found = salvage(copy, others, self._open, self._key_of[copy.path])
                     if found and (best is None or _rank(found[0])[:2] > _rank(best[0])[:2]):
                         best, self._salvaged = found, found[1]
         if best is None:
@@ -236,13 +263,16 @@ class Chooser:
         return Reader(self._directories[copy.path.parents[1]], copy.path.name)
 
     def _best_whole(self, copies: list[Readable]) -> tuple[Readable, Replay] | None:
-        """Return the latest intact copy, or else the latest from which a node would start."""
+        """Return the latest copy that is or can be made intact, else the latest startable one."""
         startable: tuple[Readable, Replay] | None = None
         for copy in sorted(copies, key=_rank, reverse=True):
             try:
                 replay = Replay.of(copy.cipher, self._open(copy), copy.end)
                 for _ in replay.check():
                     pass
+                if replay.is_startable and (redo := mirror_redo.plan(replay)):
+                    self._redo[copy.path] = redo
+                    return copy, replay
             except (Corrupt, OSError) as error:
                 damage = describe(error)
             else:

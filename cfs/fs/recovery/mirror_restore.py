@@ -16,12 +16,15 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cfs.core.errors import Refused
+from cfs.core.ids import ROOT_GROUP
 from cfs.core.kv import Store
+from cfs.core.meta.shard import Shard
+from cfs.core.root.machine import RootMachine
 from cfs.fs.disk.port import Directory
 from cfs.fs.disk.real import RealDirectory
 from cfs.fs.disk.whole import make_directory, remove_file, sync_directory, write_whole
 from cfs.fs.kv.lmdb_store import LmdbStore
-from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.membership.directory import NodeDirectory, decode_map
 from cfs.fs.membership.process_directory import ProcessDirectory
 from cfs.fs.meta.log.wal import TORN_MARKER
 from cfs.fs.meta.mirror.directory import RealMirrorDirectory
@@ -69,7 +72,7 @@ def restore(
     home = NodeDirectory(directory)
     try:
         main = _restore_process(chooser, main_id, directory)
-        home.write_master_key(master_key)
+        home.write_master_key(main.master_key)
         cluster_map = home.load_map()
         assert cluster_map is not None
         choices = {directory: main}
@@ -92,12 +95,16 @@ def restore(
         _clear(directory)
         raise
     for choice in choices.values():
-        chooser.settle(choice)
+        chooser.settle(choice, main.master_key)
     remove_file(directory / UNFINISHED)
     if home.next_master_key():
         chooser.warnings.append(
             "the master key was being replaced: once the node runs, finish that with cfs key "
             "replace-master, and save the new key"
+        )
+    elif main.master_key != master_key:
+        chooser.warnings.append(
+            f"the master key was replaced after this one was saved: save {directory}/master.key"
         )
     return Restored(home.membership().name, main.copy, doubts, has_peers, chooser.warnings)
 
@@ -121,6 +128,11 @@ def _restore_process(chooser: Chooser, node_id: int, directory: Path) -> Choice:
         closing(LmdbStore(directory / "state", sync=False)) as store,
     ):
         write_log_and_state(choice.replay, log, store)
+        for redo in choice.redo:
+            site = decode_map(choice.replay.files.files["map"], "map").site
+            redo.run(
+                store, RootMachine() if redo.group == ROOT_GROUP else Shard(site, redo.group - 1)
+            )
     choice.replay.segments.clear()  # a node may have many processes
     _write_files(directory, choice.replay.files.files)
     return choice

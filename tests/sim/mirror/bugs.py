@@ -8,9 +8,10 @@ from unittest import mock
 from msgspec.structs import replace
 
 from cfs.core.mirror import lineage, machine, proof
-from cfs.fs.meta.mirror import copies, keeper, replay, sources
+from cfs.fs.meta.mirror import copies, escrow, keeper, replay, sources
 from cfs.fs.meta.mirror.copy_format import LogSizes
 from cfs.fs.meta.state.group_record import decode_group
+from cfs.fs.recovery import mirror_redo
 
 
 class Bug(NamedTuple):
@@ -74,6 +75,12 @@ BUGS = {
     ),
     "changes are acknowledged without a copy": Bug(
         _patch(keeper.Mirror, "must_wait", False), ("mount_late", "remove_directory")
+    ),
+    "a stale read stays in the copies": Bug(
+        _patch(mirror_redo, "plan", lambda _: []), ("stale_record",)
+    ),
+    "a new master key is only on the system disk": Bug(
+        _patch(escrow, "store", lambda *_: None), ("remove_directory",), "replace_key"
     ),
     "a damaged last batch is cut from the copies": Bug(
         _patch(sources.MirroredLog, "holds", lambda *_: True), ("flip_log",)

@@ -10,6 +10,7 @@ import random
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import NamedTuple
 
 from cfs.core import levels
@@ -18,6 +19,7 @@ from cfs.core.kv import MemoryStore
 from cfs.core.mirror.machine import Device
 from cfs.core.raft.message import Config, EntryKind, LogEntry, SnapshotMeta
 from cfs.fs.disk.memory import MemoryDirectory, MemoryStateFile
+from cfs.fs.membership.directory import NEXT_KEY, SAVED_KEY
 from cfs.fs.meta.log.wal import Wal
 from cfs.fs.meta.log.wal_format import Kind, Record
 from cfs.fs.meta.mirror import history
@@ -34,6 +36,7 @@ from cfs.fs.meta.state.group_record import (
     record_hash,
 )
 from cfs.fs.meta.state.snapshot import check_digest
+from cfs.fs.meta.state.transaction import Transaction
 from cfs.fs.recovery.mirror_choice import Chooser
 from cfs.fs.recovery.mirror_restore import write_log_and_state
 from cfs.fs.store.identity import Identity
@@ -43,10 +46,22 @@ GROUP, SLOT = 1, pack_slot(0)
 CONFIG = Config(voters=(1,))
 SEGMENT_BYTES = 1500
 TENDS_MAX = 20_000
+TALLY = b"tally"
+"""The key of a record that depends on its earlier value, and so on all changes."""
 
 
 class PowerCut(BaseException):
     """Ends the node in the middle of any call."""
+
+
+class Tally:
+    """The state machine: each change gets a key of its own, and sets or deletes a shared one."""
+
+    def apply(self, kv, index, command):
+        kv.put(b"c%06d" % index, command)
+        shared = b"shared%d" % (command[0] % 5)
+        kv.put(shared, command) if command[1] % 3 else kv.delete(shared)
+        kv.put(TALLY, b"%d" % (int(kv.get(TALLY) or 0) + command[2] + 1))
 
 
 class Disk(MemoryDirectory):
@@ -75,8 +90,9 @@ class Disk(MemoryDirectory):
         return self.hardware
 
     def contents(self):
-        """Return the files except notes, without touching the disk, even if it is not mounted."""
-        return {n: bytes(c.now) for n, c in self._names.items() if not n.endswith(MOVED)}
+        """Return the files except notes and keys, without touching the disk or its mount."""
+        others = (MOVED, ".escrow")
+        return {n: bytes(c.now) for n, c in self._names.items() if not n.endswith(others)}
 
 
 class Store(MemoryStore):
@@ -141,7 +157,7 @@ class Machine:
         self.processes = Members(known={1}, children=())
         self.disks = {name: Disk(self, name) for name in disks}
         self.key = MasterKey(self.random_bytes(32), self.now_s)
-        self.saved_keys = [self.key.key]
+        self.keys, self.saved_keys = [self.key.key], [self.key.key]
         self.mirror = None
         self.acknowledged = []
         """Each acknowledged change, and whether a restore must have it or doubt."""
@@ -178,7 +194,7 @@ class Machine:
     def files(self):
         if runs := self.system.contents().get(history.FILE_NAME):
             self._files = {history.FILE_NAME: runs}
-        return self._files
+        return self._files | self.key_files
 
     def damage(self):
         return []
@@ -239,12 +255,12 @@ class Machine:
                 self.acknowledged.append((change, self._is_protected()))
 
     def flush(self):
-        """Apply the changes: each gets a key of its own, and sets or deletes a shared one."""
-        digest, changes = int.from_bytes(self._record().digest, "little"), {}
+        """Apply the changes to the store."""
+        digest = int.from_bytes(self._record().digest, "little")
+        transaction = Transaction(SimpleNamespace(get=lambda key: self.store.get(SLOT + key)))
         for index, change in enumerate(self.pending, self.applied + 1):
-            changes[b"c%06d" % index] = change
-            changes[b"shared%d" % (change[0] % 5)] = change if change[1] % 3 else None
-        for key, value in changes.items():
+            Tally().apply(transaction, index, change)
+        for key, value in (changes := transaction.changes).items():
             old = self.store.get(SLOT + key)
             digest += (record_hash(key, value) if value else 0) - (
                 record_hash(key, old) if old else 0
@@ -301,10 +317,18 @@ class Machine:
     def list_all(self):
         self.listed = {n: str(disk.disk) for n, disk in self.disks.items() if not disk.is_missing}
 
-    def replace_key(self):
+    def replace_key(self, *, saves=True):
         self.now_s += 2
-        self.key = MasterKey(self.random_bytes(32), self.now_s)
+        self.keys.append(key := self.random_bytes(32))
+        self.key_files[NEXT_KEY] = key
+        self.mirror.send_files(self.need)
+        self.key = MasterKey(self.key_files.pop(NEXT_KEY), self.now_s)
+        if saves:
+            self.save_key()
+
+    def save_key(self):
         self.saved_keys.append(self.key.key)
+        self.key_files[SAVED_KEY] = history.digest_of(self.key.key).encode()
 
     def snapshot(self):
         store, listed = self.store, self.listed and dict(self.listed)
@@ -316,7 +340,7 @@ class Machine:
         self.system.revert(snapshot.log)
         self.store = Store(self, snapshot.pairs.items(), snapshot.flipped)
         self.key, self.listed = snapshot.key, snapshot.listed and dict(snapshot.listed)
-        self.is_removed = not snapshot.log.files
+        self.is_removed, self.key_files = not snapshot.log.files, {}
 
     def remove_directory(self):
         """Remove the directories of all nodes. A running one keeps its open files."""
@@ -328,7 +352,7 @@ class Machine:
     def format_system(self):
         self.system, self.store = Disk(self, "system"), Store(self)
         self.history = MemoryStateFile(self.system, history.FILE_NAME)
-        self.listed, self.is_removed = None, False
+        self.listed, self.is_removed, self.key_files = None, False, {}
 
     def choose(self, disks=None, *, lost=(), accept_loss=False, key=None):
         """Return the chooser of a restore from some disks, and its choice. Changes nothing."""
@@ -340,18 +364,21 @@ class Machine:
         )
         return chooser, chooser.choose(chooser.main_process(None))
 
-    def restore(self, disks=None, **options):
+    def restore(self, disks=None, *, machine=None, **options):
         """Replace the system disk. The data disks are listed again only by `list_all`."""
         self.stop()
         chooser, choice = self.choose(disks, **options)
         self.format_system()
         self.is_removed = True
         write_log_and_state(choice.replay, self.system, self.store)
-        for name, data in choice.replay.files.files.items():
-            self.system.write_whole(name, data)
+        for redo in choice.redo:
+            redo.run(self.store, machine or Tally())
+        self.key_files = dict(choice.replay.files.files)
+        if runs := self.key_files.pop(history.FILE_NAME, None):
+            self.system.write_whole(history.FILE_NAME, runs)
         self.now_s += 2
-        self.key = MasterKey(options.get("key") or self.saved_keys[-1], self.now_s)
-        chooser.settle(choice)
+        self.key = MasterKey(choice.master_key, self.now_s)
+        chooser.settle(choice, choice.master_key)
         self.is_removed = False
         return choice
 

@@ -18,7 +18,7 @@ from cfs.fs.meta.mirror.copy_format import (
     StateChanges,
 )
 from cfs.fs.meta.state.group_record import decode_group, meta_key, record_hash
-from tests.sim.mirror.machine import GROUP, SLOT
+from tests.sim.mirror.machine import GROUP, SLOT, TALLY
 
 
 def on_system_disk(machine):
@@ -31,7 +31,7 @@ def on_system_disk(machine):
 def on_data_disks(machine):
     """Return the changes in each complete and intact copy, by disk and file name."""
     found = {
-        (disk.name, name): _in_copy(data, machine.saved_keys)
+        (disk.name, name): _in_copy(data, machine.keys)
         for disk in machine.disks.values()
         if not disk.is_missing
         for name, data in disk.contents().items()
@@ -60,10 +60,12 @@ def _replay(cipher, file):
                 segments[name] = old[:offset] + data.ljust(length, b"\0") + old[offset + length :]
             case LogSizes(sizes):
                 segments = {n: segments.get(n, b"")[:s].ljust(s, b"\0") for n, s in sizes.items()}
-    return _history(segments, {k: v for k, v in pairs.items() if v}) if is_complete else None
+    pairs = {key: value for key, value in pairs.items() if value}
+    return _history(segments, pairs, has_all_entries=True) if is_complete else None
 
 
-def _history(segments, pairs):
+def _history(segments, pairs, *, has_all_entries=False):
+    """A copy keeps every log entry, so a tally that rests on a stale read loses nothing."""
     directory = MemoryDirectory()
     for name, data in segments.items():
         directory.write_whole(name, data)
@@ -74,7 +76,11 @@ def _history(segments, pairs):
     changes = [value for key, value in sorted(pairs.items()) if key.startswith(SLOT + b"c")]
     if data := pairs.get(meta_key(GROUP)):
         total = sum(record_hash(k[2:], v) for k, v in pairs.items() if k.startswith(SLOT))
-        if total % (1 << 128) != int.from_bytes(decode_group(data).digest, "little"):
+        record, tally = decode_group(data), sum(change[2] + 1 for change in changes)
+        if int(pairs.get(SLOT + TALLY, 0)) != tally:
+            if not has_all_entries or len(changes) != record.applied:
+                return None
+        elif total % (1 << 128) != int.from_bytes(record.digest, "little"):
             return None
     elif changes:
         return None

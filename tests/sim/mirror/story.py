@@ -7,6 +7,7 @@ While the acknowledged state is intact anywhere, CFS keeps it, and the recovery 
   time has started a second history, the node has one of them, and the operator has been told.
 * A restore that needs no `--accept-loss` has every acknowledged change, unless a disk of the mirror
   had been given up, or the feature level is too low to record those disks.
+* The operator saves a new master key only where the feature level needs that for a restore.
 * A node whose own disk has not failed never stops, and in the end the mirror is whole and small.
 """
 
@@ -21,9 +22,10 @@ from cfs.fs.meta.log.wal import LogFailed
 from cfs.fs.meta.mirror import copies, keeper, replay, sources
 from cfs.fs.meta.mirror.keeper import MustRestore
 from tests.sim.mirror import oracle
-from tests.sim.mirror.machine import Machine, PowerCut
+from tests.sim.mirror.machine import SLOT, TALLY, Machine, PowerCut
 
-SYSTEM_FAULTS = ("remove_directory", "revert_system", "flip_log", "flip_state", "drop_record")
+STATE_FAULTS = ("flip_state", "drop_record", "stale_record")
+SYSTEM_FAULTS = ("remove_directory", "revert_system", "flip_log", *STATE_FAULTS)
 DATA_FAULTS = ("unmount", "mount_late", "flip_copy", "revert_disk", "kill_disk", "fill_disk")
 FAULTS = (*SYSTEM_FAULTS, *DATA_FAULTS, "lose_list", "cut_power")
 ACTIVITIES = ("idle", "renew", "replace_key", "drain", "restore")
@@ -130,8 +132,10 @@ class Story:
         self.machine.now_s += RENEW_S + 1
 
     def _replace_key(self):
-        if self.machine.mirror and not self.machine.is_removed:
-            self.machine.replace_key()
+        machine = self.machine
+        if machine.mirror and not machine.is_removed and not machine.mirror.must_wait:
+            with self._running():
+                machine.replace_key(saves=machine.level < levels.KEY_ESCROW)
 
     def _drain(self):
         if self.machine.listed:
@@ -165,6 +169,9 @@ class Story:
     def _drop_record(self):
         for key in self._some_key():
             self.machine.store.delete(key)
+
+    def _stale_record(self):
+        self.machine.store.put(SLOT + TALLY, self._snapshot.pairs[SLOT + TALLY])
 
     def _some_key(self):
         keys = [key for key in self.machine.store.contents() if key[2:3] == b"c"]

@@ -4,7 +4,8 @@ import itertools
 
 import pytest
 
-from cfs.cli.commands.key import combine, combine_key, rotate, split_key
+from cfs.cli.commands.key import combine, rotate
+from cfs.cli.key_shares import combine_key, split_key
 from cfs.core.errors import CfsError
 
 KEY = bytes(range(32))

@@ -12,6 +12,7 @@ sources      the log and the state store that pass their writes on, and are copi
 ending       reads the last frames of a copy
 replay       reads a whole copy back, and checks the log and the state in it
 history      the node's record of its runs
+escrow       keeps a new master key under the old one, until the operator has saved it
 survey       follows the data disks, and judges the copies on them
 keeper       resumes, fills, checks and deletes copies, and repairs the node from them
 """

@@ -33,6 +33,7 @@ counts as a copy that cannot be judged.
 
 from __future__ import annotations
 
+import errno
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
@@ -47,7 +48,7 @@ from cfs.core import levels
 from cfs.core.errors import Corrupt
 from cfs.core.formats import CHECK_BYTES, Format, has_check, with_check
 from cfs.core.mirror.lineage import Tail
-from cfs.fs.meta.mirror.directory import DIRECTORY, OWN_FILES, MirrorDirectory, RealMirrorDirectory
+from cfs.fs.meta.mirror.directory import COPY_FILES, DIRECTORY, MirrorDirectory, RealMirrorDirectory
 from cfs.net import wrapping
 from cfs.net.ports import Entropy
 
@@ -298,7 +299,7 @@ def name_of(header: Header) -> str:
 
 def node_of(name: str) -> int | None:
     """Return the id of the process whose copy has this file name; None for any other file."""
-    is_copy = OWN_FILES.fullmatch(name) and name.endswith(SUFFIXES)
+    is_copy = COPY_FILES.fullmatch(name) and name.endswith(SUFFIXES)
     return int(name.partition("-")[0]) if is_copy else None
 
 
@@ -313,10 +314,31 @@ def missing_name(node_id: int) -> str:
 
 
 def discard(directory: MirrorDirectory, name: str) -> None:
-    """Durably turn a file into the note of a discarded copy. Raises OSError."""
-    with closing(directory.open(name)) as file:
-        file.truncate(0)
-    directory.rename(name, note_name(int(name.partition("-")[0]), 0))
+    """Durably replace a file with the note of a discarded copy. Raises OSError."""
+    if name != (note := note_name(int(name.partition("-")[0]), 0)):
+        replace_with_note(directory, name, note)
+
+
+def replace_with_note(directory: MirrorDirectory, name: str, note: str) -> None:
+    """Durably create a note, then unlink a file, whose other links keep its bytes. Raises OSError.
+
+    A disk that is too full for the note loses the file first.
+    """
+    try:
+        create_empty(directory, note)
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        directory.remove(name)
+        create_empty(directory, note)
+    else:
+        directory.remove(name)
+        directory.sync()
+
+
+def create_empty(directory: MirrorDirectory, name: str) -> None:
+    """Durably create an empty file, unless it exists. Raises OSError."""
+    directory.open(name, create=True).close()
     directory.sync()
 
 

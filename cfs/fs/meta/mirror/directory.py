@@ -21,10 +21,13 @@ from cfs.fs.disk.whole import sync_directory
 from cfs.fs.store import identity
 
 DIRECTORY = "metadata-mirror"
-OWN_FILES = re.compile(
+COPY_FILES = re.compile(
     r"[0-9]+-([0-9a-f]{16}\.(current|outdated|rejected)|[0-9]+\.(moved|missing|rejected))"
 )
-"""The names of the files that a node creates in it; see `copy_format`."""
+"""The names of the copies, and of the files that stand for one; see `copy_format`."""
+ESCROW_FILES = re.compile(r"([0-9]+)-([0-9]+)\.escrow")
+OWN_FILES = re.compile(f"{COPY_FILES.pattern}|{ESCROW_FILES.pattern}")
+"""The names of all files that a node creates in the directory."""
 
 
 class MirrorDirectory(Protocol):

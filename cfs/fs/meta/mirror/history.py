@@ -9,6 +9,7 @@ It is `mirror-runs.json` in the node's directory, so it goes back in time togeth
     holders  from level 13: the ids of the disks that may have a copy which is marked as current
     former   from level 13: like `disks`, those that left the list unseen, the oldest first
     moves    from level 13: the numbers of the last notes that replaced a copy (`copy_format`)
+    escrow   from level 14: the contents of the files of `escrow` in base64, by generation
     check    see `formats.check_of`
 
 It is stored from feature level 12. Without it, only the present run is known, and a copy that is
@@ -46,6 +47,7 @@ class Contents(msgspec.Struct, frozen=True, omit_defaults=True):
     holders: tuple[str, ...] = ()
     former: dict[str, str] = {}
     moves: tuple[int, ...] = ()
+    escrow: dict[int, bytes] = {}
 
 
 class History:
@@ -61,6 +63,7 @@ class History:
         self.runs, self.disks = self._saved.runs, self._saved.disks
         self.holders, self.former = self._saved.holders, self._saved.former
         self.moves, self._key = self._saved.moves, self._saved.key
+        self.escrow = self._saved.escrow
 
     @property
     def generation(self) -> int:
@@ -83,7 +86,7 @@ class History:
 
     def note_key(self, key: bytes, generations: Iterable[int]) -> None:
         """Record the master key in use. `generations` are those of the copies that it opens."""
-        digest = hashlib.blake2b(key, digest_size=8, person=b"mirror-runs").hexdigest()
+        digest = digest_of(key)
         is_new = self._key is None or self._key[1] != digest
         self._key = max([self.generation + is_new, *generations]), digest
 
@@ -102,9 +105,22 @@ class History:
     def save(self, level: int) -> None:
         """Store the contents of a feature level durably if they have changed. Raises OSError."""
         later = (self.holders, self.former, self.moves) if level >= levels.MIRROR_HOLDERS else ()
-        if (contents := Contents(self.runs, self.disks, self._key, *later)) != self._saved:
+        contents = Contents(self.runs, self.disks, self._key, *later)
+        if (contents := msgspec.structs.replace(contents, escrow=self.escrow)) != self._saved:
             self._file.write(encode(contents))
             self._saved = contents
+
+
+def digest_of(key: bytes) -> str:
+    """Return the hash by which a node records a master key."""
+    return hashlib.blake2b(key, digest_size=8, person=b"mirror-runs").hexdigest()
+
+
+def read(file: StateFile) -> Contents:
+    """Return the contents of the file, which a node may be using; empty ones if it is unusable."""
+    with suppress(OSError):
+        return decode(file.read())
+    return decode(None)
 
 
 def record_run(file: StateFile, start: Mark, now_s: int) -> None:

@@ -6,6 +6,7 @@
 * A disk's last copy leaves a note behind, which stops a node that has gone back to before then.
 * While a newer copy cannot be ruled out, the node serves, but no file data may be deleted.
 * While it has no copy, and a restore would take its last ones for current, changes must wait.
+* A new master key is in escrow beside each copy before it is used, and until it has been saved.
 
 All methods block, and one thread at a time calls them.
 """
@@ -29,6 +30,8 @@ from cfs.core.mirror.lineage import NO_LOG, Mark, Run, Tail, Verdict
 from cfs.fs.disk.port import Directory
 from cfs.fs.disk.whole import StateFile
 from cfs.fs.display.escaping import quoted
+from cfs.fs.membership.directory import NEXT_KEY, SAVED_KEY
+from cfs.fs.meta.mirror import escrow
 from cfs.fs.meta.mirror.copies import Copies, Copy, DataDisk, describe
 from cfs.fs.meta.mirror.copy_format import (
     CURRENT,
@@ -38,14 +41,16 @@ from cfs.fs.meta.mirror.copy_format import (
     NodeFiles,
     Owner,
     Reader,
+    create_empty,
     mark,
     missing_name,
     node_of,
     note_name,
     notes_among,
+    replace_with_note,
 )
 from cfs.fs.meta.mirror.ending import Readable, applied_of, groups_after
-from cfs.fs.meta.mirror.history import History, is_later_move
+from cfs.fs.meta.mirror.history import History, digest_of, is_later_move
 from cfs.fs.meta.mirror.replay import Replay
 from cfs.fs.meta.mirror.sources import MirroredLog, MirroredStore, Reverted
 from cfs.fs.meta.mirror.survey import MasterKey, Members, Survey
@@ -138,6 +143,8 @@ class Mirror:
         self._survey = Survey(owner, self._copies, home.open_disk, self._history)
         self._is_needed = False
         """Whether only the mirror protects the node's changes."""
+        self._is_trusted = False
+        """Whether a restore would take two copies that the node has left behind for current."""
         self._files: NodeFiles | None = None
         self._task: Iterator[None] | None = None
         self._kept: list[Path] = []
@@ -150,6 +157,9 @@ class Mirror:
         """Whether a lone node has started with an earlier state that its disks did not confirm."""
         self._last_note: int | None = None
         """The number of the notes which say that the mirror has ended in this run."""
+        self._has_left_note = False
+        self._escrowed: dict[Copy, dict[int, bytes]] = {}
+        """The contents of the escrow files that were last stored beside each copy."""
         self._has_met_copy = False
         """Whether a disk has shown a copy of an earlier run, and so where that run has ended."""
         self._source_damage = ""
@@ -162,18 +172,25 @@ class Mirror:
 
     @property
     def may_be_behind(self) -> bool:
-        """Whether a data disk may have later changes than the node. Never blocks."""
-        return bool(self._doubt)
+        """Whether a restore may need file data that the node takes for garbage. Never blocks."""
+        return bool(self._doubt) or self.must_wait or self._has_stale_records
 
     @property
     def must_wait(self) -> bool:
         """Whether a change must not be acknowledged, as a restore would miss it. Never blocks."""
-        if not self._is_needed or any(copy.is_complete for copy in self._copies.current):
+        if not self._is_trusted or any(copy.is_complete for copy in self._copies.current):
             return False
         return len(self._history.holders) >= proof.QUORUM
 
-    def open_log(self, open_log: Callable[[Directory], _T]) -> _T:
-        """Open the log, after restoring what its disk has lost or damaged. Raises Corrupt."""
+    def open_log(
+        self,
+        open_log: Callable[[Directory], _T],
+        must_verify: Callable[[int], bool] = lambda _: False,
+    ) -> _T:
+        """Open the log, after restoring what its disk has lost or damaged. Raises Corrupt.
+
+        Of a large state, only the groups that `must_verify` selects are verified.
+        """
         self._look()
         groups, runs = self.store.groups(), self._history.runs
         sources = [
@@ -181,8 +198,8 @@ class Mirror:
             for disk, copy in self._current(groups)
             if self.log.end != NO_LOG and (not runs or runs[-1].number == copy.ending.run)
         ]
-        if sources and self.store.bytes_used() <= VERIFIED_BYTES_MAX:
-            self._verify_state(groups, sources)
+        if sources:
+            self._verify_state(groups, sources, must_verify)
         if any(not self.log.holds(copy.log_writes) for _, copy in sources):
             self._restore_log(sources)
         try:
@@ -229,6 +246,8 @@ class Mirror:
         """Make the present small files durable in the copies."""
         contents = self._home.files()
         self._follow_key(need)  # `master.next` leaves only the copies that have the new key
+        if contents is not None and need.level >= levels.KEY_ESCROW:
+            self._keep_escrow(contents, need)
         if contents is not None and self._copies.current:
             holders = {copy.disk for copy in self._copies.current}
             files = NodeFiles(contents | self._history.as_files(), self._survey.paths(also=holders))
@@ -245,25 +264,34 @@ class Mirror:
         ]
         if self._doubt:
             problems.append(f"no space is freed, because {self._doubt}")
-        if not need.wanted or not self._survey.disks:
-            return problems
         failed = self._survey.failures()
         if failed and self.must_wait:
             problems.append(
                 f"files cannot be changed, because the mirror has no disk ({'; '.join(failed)}): "
-                "mount or replace those disks, or set mirror = false below [meta] in cfs.toml"
+                "mount or replace those disks; settings and keys wait too"
             )
-        elif failed and not self._copies.current:
+        if not need.wanted or not self._survey.disks:
+            return problems
+        if failed and not self.must_wait and not self._copies.current:
             problems.append(
-                "the metadata is on one disk only, because no data disk can hold its mirror: "
-                + "; ".join(failed)
+                "the metadata is on one disk only, because no data disk can hold its mirror "
+                f"({'; '.join(failed)}): free space on those disks, mount them, or add a disk"
             )
         if self._machine.is_source_damaged:
             problems.append(self._source_text())
+        escrows = set(self._history.escrow).union(*self._survey.escrows.values())
+        if any(generation < self._history.generation for generation in escrows):
+            home = quoted(self._home.path)
+            problems.append(
+                "an earlier master key still opens the mirror, because the new one may not have "
+                f"been saved: copy {quoted(self._home.path / 'master.key')} off this machine, and "
+                f"run cfs key confirm --dir {home} --master-key COPY"
+            )
         return [*problems, *self._home.damage()]
 
     def scrub(self) -> Iterator[None]:
         """Read every complete copy back, pausing often. `tend` then renews the damaged ones."""
+        self._escrowed = {}
         for copy in self._sound():
             yield from self._check(copy)
 
@@ -299,12 +327,16 @@ class Mirror:
         ]
 
     def _verify_state(
-        self, groups: Mapping[bytes, bytes], sources: list[tuple[DataDisk, Readable]]
+        self,
+        groups: Mapping[bytes, bytes],
+        sources: list[tuple[DataDisk, Readable]],
+        must_verify: Callable[[int], bool],
     ) -> None:
         """Repair stale records before any change rests on them. Raises Corrupt if that fails."""
         try:
             for group in applied_of(groups):
-                check_digest(self.store, group)
+                if self.store.bytes_used() <= VERIFIED_BYTES_MAX or must_verify(group):
+                    check_digest(self.store, group)
         except Corrupt:
             for disk, copy in sources:
                 if groups_after(copy.last_write) != groups:  # its last write is still to be undone
@@ -395,6 +427,11 @@ class Mirror:
     def _sound(self) -> list[Copy]:
         return [c for c in self._copies.current if c.is_complete and c not in self._copy_damage]
 
+    @property
+    def _has_stale_records(self) -> bool:
+        """Whether the node and its copies have changes that rest on a stale read."""
+        return self._machine.is_source_damaged and bool(self._machine.stale)
+
     def _require_own_state(self) -> None:
         """Stop a node whose state has gone back, before it serves or deletes much on that basis."""
         if self._sound():
@@ -417,11 +454,40 @@ class Mirror:
         key, generation = self._note_key(need)
         for copy in self._copies.current:
             if (copy.master_key, copy.header.generation) != (key, generation):
-                try:
-                    copy.disk.run(partial(copy.rewrap, key, generation, self._entropy))
-                except (CfsError, OSError) as error:
-                    self._copies.abandon(copy, error)
-                    self._copies.wait(self._copies.send(None))
+                self._maintain(copy, partial(copy.rewrap, key, generation, self._entropy))
+
+    def _maintain(self, copy: Copy, call: Callable[[], None]) -> None:
+        """Make a call on a copy's disk, and go on without the copy if it fails."""
+        try:
+            copy.disk.run(call)
+        except (CfsError, OSError) as error:
+            self._copies.abandon(copy, error)
+            self._copies.wait(self._copies.send(None))
+
+    def _keep_escrow(self, contents: Mapping[str, bytes], need: Need) -> None:
+        """Put the next master key in escrow beside each copy, and release the saved keys."""
+        history, key, node_id = self._history, self._home.master_key(), self._owner.node_id
+        if key.is_wrong:
+            return
+        generation, next_key = history.generation, contents.get(NEXT_KEY, key.key)
+        held = escrow.unwrap(key.key, history.escrow.get(generation, b""))
+        if need.wanted and next_key not in (key.key, held):
+            wrapped = escrow.wrap(key.key, next_key, self._entropy)
+            history.escrow = {**history.escrow, generation: wrapped}
+        saved = generation if contents.get(SAVED_KEY) == digest_of(key.key).encode() else 0
+        history.escrow = {at: wrapped for at, wrapped in history.escrow.items() if at >= saved}
+        used = {copy.disk for copy in self._copies.current}
+        used.update(found.disk for found in self._survey.found.values())
+        for disk, generations in self._survey.escrows.items():
+            is_left = not need.wanted and disk not in used
+            for at in [at for at in generations if at < saved or is_left]:
+                _change(disk, partial(escrow.erase, disk.directory, escrow.name_of(node_id, at)))
+        for copy in self._copies.current:
+            is_whole = self._survey.escrows.get(copy.disk, set()).issuperset(history.escrow)
+            if not is_whole or self._escrowed.get(copy) != history.escrow:
+                self._maintain(copy, partial(_store_escrow, copy.disk, node_id, history.escrow))
+        self._escrowed = dict.fromkeys(self._copies.current, history.escrow)
+        self._save_history(need)
 
     def _step(self, need: Need, *, is_busy: bool) -> None:
         verdicts, disks = self._verdicts(need), dict(self._survey.states())
@@ -445,36 +511,40 @@ class Mirror:
         self._follow_suspects(verdicts)
         self._has_met_copy |= any(copy.last.is_complete for _, copy in self._survey.readable())
         self._mark_emptied()
-        self._doubt = self._find_doubt(need)
         self.has_unseen_disk = bool(need.wanted and self._survey.unseen())
+        self._doubt = self._find_doubt(need)
         listed = {state.path: disk for disk, state in disks.items() if state.is_listed}
-        for effect in self._machine.step(observed):
+        for effect in (effects := self._machine.step(observed)):
             self._apply(effect, live, listed, need)
+        if effects and not need.wanted:  # to see which copies the mirror leaves behind
+            self._look()
+            self._doubt = self._find_doubt(need)
         self._keep_notes(need, listed.values())
+        is_untold = need.level >= levels.MIRROR_HOLDERS and not self._has_left_note
+        self._is_trusted = not need.has_peer and (bool(need.wanted) or is_untold)
         if self._continue_after([copy.ending.run for _, copy in self._survey.readable()]):
             self._history.renumber(self._copies.run)
         self._save_history(need)
 
     def _keep_notes(self, need: Need, disks: Iterable[DataDisk]) -> None:
-        """Remove needless notes, or leave some if the mirror ends while its disks are away."""
+        """Remove needless notes, or leave some if the mirror ends but its copies cannot be told."""
         survey, history = self._survey, self._history
-        away = {disk.disk_id for disk in survey.disks.values() if survey.is_absent(disk)}
-        if need.wanted or len(away.intersection(history.holders)) < proof.QUORUM:
+        if need.wanted or len(history.holders) < proof.QUORUM:
+            self._has_left_note = False
             for path, (disk, _) in survey.notes.items():
                 if not need.wanted or any(copy.disk is disk for copy in self._sound()):
                     _change(disk, partial(disk.directory.remove, path.name))
-        elif need.level >= levels.MIRROR_HOLDERS and not self._owner.parent:
+        elif need.level >= levels.MIRROR_HOLDERS:
             told = {disk for disk, number in survey.notes.values() if number == self._last_note}
-            for disk in (
-                d for d in disks if d not in told and not d.error and d.disk_id not in away
-            ):
+            for disk in (d for d in disks if not (d in told or d.error or survey.is_absent(d))):
                 with suppress(OSError):  # the node must know its own note first
                     self._last_note = self._last_note or history.add_move(self._copies.now_s())
                     history.save(need.level)
                     name = note_name(self._owner.node_id, self._last_note)
-                    _change(disk, partial(_create_empty, disk, name))
-                    for path in (p for p, (d, _) in survey.notes.items() if d is disk):
-                        _change(disk, partial(disk.directory.remove, path.name))
+                    if _change(disk, partial(_create_empty, disk, name)):
+                        self._has_left_note = True
+                        for path in (p for p, (d, _) in survey.notes.items() if d is disk):
+                            _change(disk, partial(disk.directory.remove, path.name))
 
     def _mark_emptied(self) -> None:
         """Leave a lasting sign where copies have vanished, unless another has shown their end."""
@@ -498,9 +568,9 @@ class Mirror:
         A lost history had as many copies as are wanted, so fewer unseen disks cannot hide them all,
         unless no other disk can hold a copy, or the others' copies have gone too.
         """
-        if not need.wanted:
+        if not need.wanted and need.has_peer:
             return ""
-        unseen = self._survey.unseen()
+        unseen = self._survey.unseen() if need.wanted else []
         if len(unseen) < need.wanted and self._sound() and self._has_met_copy:
             unseen = []
         if away := {*unseen, *filter(self._survey.is_absent, self._suspects)}:
@@ -509,7 +579,15 @@ class Mirror:
                 f"{paths} may have later metadata than this node: mount each such disk, or run "
                 "cfs node replace-disk if it has failed"
             )
-        return "a kept copy may have later metadata than this node" if self._suspects else ""
+        if self._suspects:
+            return "a kept copy may have later metadata than this node"
+        if not need.wanted and (left := self._survey.holders()):
+            paths = " and ".join(sorted(quoted(disk.path) for disk in left))
+            return (
+                f"the mirror is off, but {paths} may still have a copy: mount each such disk for "
+                "writing, or run cfs node replace-disk if it has failed"
+            )
+        return ""
 
     def _apply(
         self, effect: machine.Effect, live: dict[str, Copy], disks: dict[str, DataDisk], need: Need
@@ -602,7 +680,7 @@ class Mirror:
         """Read a copy back, report any damage, and return its contents if they are intact."""
         log_end = self.log.end
         self._copies.wait(self._copies.send(None))
-        end = copy.size
+        end, is_stale = copy.size, False
         try:
             file = Reader(copy.disk.directory, copy.path.name, copy.disk.run)
             replay = Replay.of(copy.cipher, file, end)
@@ -618,12 +696,13 @@ class Mirror:
             is_short = replay.log_end < min(log_end, self.log.end)
             if not (damage := replay.damage or "the end of the log is missing" * is_short):
                 return replay
+            is_stale = bool(replay.stale) and replay.is_startable
             if not copy.is_filled:
                 self._blame_source(damage)
         if copy.is_filled and copy in self._copies.current:
             LOG.error("mirror_copy_damaged", copy=str(copy.path), error=damage)
             self._copy_damage[copy] = damage
-            self._machine.step(machine.Checked(str(copy.path), is_intact=False))
+            self._machine.step(machine.Checked(str(copy.path), is_intact=False, is_stale=is_stale))
         return None
 
     def _repair(self, copy: Copy) -> Generator[None, None, bool]:
@@ -655,9 +734,10 @@ class Mirror:
     def _source_text(self) -> str:
         action = (
             self._restore_steps
-            if self._sound()
+            if self._sound() or self._machine.stale
             else "take a metadata backup if that still works, and check the disk"
         )
+        action += "; until then no space is freed" * self._has_stale_records
         return f"the metadata in {self._home.path} is damaged ({self._source_damage}): {action}"
 
     def _stop_text(self, stop: machine.Stop, need: Need) -> str:
@@ -696,14 +776,22 @@ def _describe_live(copy: Copy) -> machine.Live:
     )
 
 
-def _change(disk: DataDisk, call: Callable[[], None]) -> None:
-    """Rename or remove a file. The next round sees whether that has worked."""
+def _change(disk: DataDisk, call: Callable[[], None]) -> bool:
+    """Create, rename or remove a file, and return whether that has worked."""
     try:
         disk.run(call)
     except FileNotFoundError:
-        return
+        return False
     except (CfsError, OSError) as error:
         disk.fail(error)
+        return False
+    return True
+
+
+def _store_escrow(disk: DataDisk, node_id: int, files: Mapping[int, bytes]) -> None:
+    for generation, contents in files.items():
+        disk.require_mounted()
+        escrow.store(disk.directory, escrow.name_of(node_id, generation), contents)
 
 
 def _remove(disk: DataDisk, path: Path) -> None:
@@ -713,17 +801,16 @@ def _remove(disk: DataDisk, path: Path) -> None:
 
 def _create_empty(disk: DataDisk, name: str) -> None:
     disk.require_mounted()
-    disk.directory.open(name, create=True).close()
-    disk.directory.sync()
+    create_empty(disk.directory, name)
 
 
 def _replace_with_note(disk: DataDisk, path: Path, name: str, node_id: int) -> None:
-    """Empty a copy and rename it, which needs no free space, and remove the earlier notes."""
-    earlier = notes_among(disk.directory.names(), node_id)
-    _truncate(disk, path, 0)
-    disk.directory.rename(path.name, name)
-    disk.directory.sync()
-    for note in earlier:
+    """Replace a copy that still exists with a note, and remove the earlier notes."""
+    disk.require_mounted()
+    if path.name not in (names := disk.directory.names()):
+        return
+    replace_with_note(disk.directory, path.name, name)
+    for note in notes_among(names, node_id):
         disk.directory.remove(note)
     LOG.info("mirror_copy_deleted", copy=str(path))
 

@@ -26,6 +26,7 @@ from cfs.fs.meta.mirror.copy_format import (
     LogWrite,
     NodeFiles,
     Reader,
+    Record,
     StateChanges,
 )
 from cfs.fs.meta.state.group_record import (
@@ -54,7 +55,9 @@ class Replay:
         """The damage that the copy has taken over from its source."""
         self.is_startable = True
         """Whether a node would start from the copy in spite of that damage."""
-        self._frames = frames
+        self.stale: dict[int, GroupRecord] = {}
+        """The groups whose records do not match their digest."""
+        self.frames = frames
         self._change_count = 0
 
     @classmethod
@@ -64,18 +67,14 @@ class Replay:
 
     def check(self) -> Iterator[None]:
         """Assemble the log and the small files, and set `damage`."""
-        for frame in self._frames():
+        for frame in self.frames():
             match frame.record:
                 case StateChanges(changes, before) if before is not None:
                     self._change_count += len(changes)
-                case LogWrite(name, offset, length, data):
-                    segment = self.segments.setdefault(name, bytearray())
-                    segment += bytes(max(0, offset - len(segment)))
-                    segment[offset : offset + length] = data.ljust(length, b"\0")
-                case LogSizes(sizes):
-                    self._resize(sizes)
                 case NodeFiles():
                     self.files = frame.record
+                case _:
+                    assemble(self.segments, frame.record)
             yield
         groups: dict[int, GroupRecord] = {}
         yield from self._check_state(groups)
@@ -108,16 +107,10 @@ class Replay:
     def _changes(
         self, part: int, parts: int
     ) -> Iterator[tuple[int, dict[bytes, bytes | None], bool]]:
-        for number, frame in enumerate(self._frames()):
+        for number, frame in enumerate(self.frames()):
             write = frame.record if isinstance(frame.record, StateChanges) else StateChanges([])
             changes = {k: v for k, v in write.changes if parts == 1 or crc32c(k) % parts == part}
             yield number, changes, write.groups is None
-
-    def _resize(self, sizes: dict[str, int]) -> None:
-        self.segments = {name: self.segments.get(name, bytearray()) for name in sizes}
-        for name, segment in self.segments.items():
-            del segment[sizes[name] :]
-            segment.extend(bytes(sizes[name] - len(segment)))
 
     def _check_state(self, groups: dict[int, GroupRecord]) -> Iterator[None]:
         totals = Counter[bytes]()
@@ -132,6 +125,7 @@ class Replay:
             total = totals[pack_slot(record.slot)] % (1 << 128)
             if record.digest and total != int.from_bytes(record.digest, "little"):
                 self.damage = f"the records of group {group} do not match their digest"
+                self.stale[group] = record
 
     def _check_log(self, groups: dict[int, GroupRecord]) -> Iterator[None]:
         replays: dict[int, wal_replay.Replay] = {}
@@ -157,6 +151,22 @@ class Replay:
             self.damage = f"{name} is damaged at offset {segment.whole_bytes}"
             if name != max(self.segments):
                 raise Corrupt(self.damage)
+
+
+def assemble(segments: dict[str, bytearray], record: Record | None) -> dict[str, bytearray]:
+    """Apply a record to the segments of a log, and return those that it removes."""
+    match record:
+        case LogWrite(name, offset, length, data):
+            segment = segments.setdefault(name, bytearray())
+            segment += bytes(max(0, offset - len(segment)))
+            segment[offset : offset + length] = data.ljust(length, b"\0")
+        case LogSizes(sizes):
+            for name, size in sizes.items():
+                segment = segments.setdefault(name, bytearray())
+                del segment[size:]
+                segment.extend(bytes(size - len(segment)))
+            return {name: segments.pop(name) for name in segments.keys() - sizes.keys()}
+    return {}
 
 
 def segment_reader(name: str, data: bytes | bytearray) -> SegmentReader:

@@ -17,6 +17,7 @@ from cfs.core.errors import CfsError, Unavailable
 from cfs.core.mirror import lineage
 from cfs.core.mirror.lineage import Run, Verdict
 from cfs.core.mirror.machine import RETRY_S, Device, Disk
+from cfs.fs.meta.mirror import escrow
 from cfs.fs.meta.mirror.copies import Copies, Copy, DataDisk, describe
 from cfs.fs.meta.mirror.copy_format import (
     CURRENT,
@@ -29,7 +30,7 @@ from cfs.fs.meta.mirror.copy_format import (
     node_of,
     notes_among,
 )
-from cfs.fs.meta.mirror.directory import DIRECTORY, OWN_FILES
+from cfs.fs.meta.mirror.directory import COPY_FILES, DIRECTORY
 from cfs.fs.meta.mirror.ending import Empty, Locked, Readable, read_ending
 from cfs.fs.meta.mirror.history import History
 
@@ -87,6 +88,8 @@ class Survey:
         self.found: dict[Path, Found] = {}
         self.notes: dict[Path, tuple[DataDisk, int]] = {}
         """The disk and the number of each note that has replaced a copy."""
+        self.escrows: dict[DataDisk, set[int]] = {}
+        """The generations of the `escrow` files on each disk that could be searched."""
         self.emptied: set[DataDisk] = set()
         """The disks that have lost a copy since the last run, and do not say so yet."""
         self._key = MasterKey(b"", 0)
@@ -114,7 +117,7 @@ class Survey:
             if (disk_id, path) not in self.disks:
                 self.disks[disk_id, path] = self._open_disk(Path(path), disk_id)
         found: list[Found] = []
-        self.notes = {}
+        self.notes, self.escrows = {}, {}
         now_s = self._copies.now_s()
         self._reads_devices = abs(now_s - self._devices_s) >= DEVICES_S
         if self._reads_devices:
@@ -183,6 +186,10 @@ class Survey:
         listed = (self.disks[name] for name in self._listed)
         return [disk for disk in listed if disk not in self._searched]
 
+    def holders(self) -> list[DataDisk]:
+        """Return the disks that may have a copy which is marked as current."""
+        return [disk for disk in self.disks.values() if disk.disk_id in self._history.holders]
+
     def is_absent(self, disk: DataDisk) -> bool:
         """Return whether a disk is still of concern, but could not be searched this time."""
         return disk in self._absent
@@ -208,10 +215,11 @@ class Survey:
         if self._absent.pop(disk, None) is not None:
             disk.error = ""  # its absence explains the failure, so it needs no pause
         own = f"{self._owner.node_id}-"
-        is_empty = not any(name.startswith(own) and OWN_FILES.fullmatch(name) for name in names)
+        is_empty = not any(name.startswith(own) and COPY_FILES.fullmatch(name) for name in names)
         if is_empty and disk not in self._searched and disk.disk_id in self._history.holders:
             self.emptied.add(disk)
         self._searched.add(disk)
+        self.escrows[disk] = escrow.generations_among(names, self._owner.node_id)
         for name, number in notes_among(names, self._owner.node_id).items():
             self.notes[disk.path / DIRECTORY / name] = disk, number
         live = {copy.path.stem for copy in self._copies.current}

@@ -14,6 +14,7 @@ from cfs.core import levels
 from cfs.core.api import admin, root
 from cfs.core.errors import Malformed, Refused
 from cfs.core.root import sites
+from cfs.fs.root.runtime.mirrored_replica import NotMirrored
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.net.handlers import Context
 
@@ -45,7 +46,10 @@ class AdminCommands:
         by, actor = context.peer.name, request.actor
         if actor is not None and actor.via in {"api", "console"}:
             by = f"{actor.user} ({actor.via})"
-        return root.AdminReply(value=await self.run(request.command, request.arguments, by=by))
+        try:
+            return root.AdminReply(value=await self.run(request.command, request.arguments, by=by))
+        except NotMirrored as error:  # the caller would repeat it, and end with a timeout
+            raise Refused(str(error)) from error
 
     async def run(self, command: str, arguments: dict[str, Any], *, by: str = "") -> dict[str, Any]:
         """Run an administrative command by name, and return its reply in wire format.

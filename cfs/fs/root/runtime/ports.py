@@ -169,7 +169,7 @@ class Mirror:
     """The metadata mirror of this node; `cfs.fs.node.meta_mirror` overrides these defaults."""
 
     def may_be_behind(self) -> bool:
-        """Return whether a data disk may have later changes, whose file data looks like garbage."""
+        """Return whether a restore of the mirror may need file data that looks like garbage."""
         return False
 
     def has_unseen_disk(self) -> bool:
@@ -179,6 +179,9 @@ class Mirror:
     def may_have_gone_back(self) -> bool:
         """Return whether the copies did not confirm the node's state at its start."""
         return False
+
+    def require_copy(self) -> None:
+        """Raise Unavailable while a change must not be acknowledged."""
 
     async def send_files(self) -> None:
         """Make the present small files of the node durable in the copies."""

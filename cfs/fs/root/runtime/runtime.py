@@ -16,10 +16,10 @@ from cfs.fs.root.runtime.feature import Duty, Feature, Scope
 from cfs.fs.root.runtime.jobs.commands import JobCommands
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.leadership import RootLeadership, perform
+from cfs.fs.root.runtime.mirrored_replica import MirroredReplica
 from cfs.fs.root.runtime.paths import Paths
 from cfs.fs.root.runtime.ports import Host, Mirror
 from cfs.fs.root.runtime.problems import Problem
-from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
 from cfs.fs.root.runtime.tables import StoredTable
 from cfs.fs.root.runtime.vault import Vault
@@ -64,9 +64,7 @@ class Runtime:
         self.entropy = entropy
         self.threads = threads
         self.workers = workers
-        self.replica = RootReplica(
-            host, view, now_ms=time.now_ms, earliest_ms=time.earliest_ms, latest_ms=time.latest_ms
-        )
+        self.replica = MirroredReplica(host, view, self.mirror)
         self.vault = Vault(node_directory.master_key(), entropy, state=self._state)
         self.all_shards = AllShards(shards, lambda: view.map.shard_count)
         self.paths = Paths(view=view, shards=shards)

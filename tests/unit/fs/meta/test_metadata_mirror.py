@@ -20,6 +20,8 @@ import pytest
 from msgspec.structs import replace
 
 from cfs.cli.commands.cluster import create
+from cfs.cli.commands.discard_mirror import discard_mirror
+from cfs.cli.commands.key import confirm
 from cfs.core import levels
 from cfs.core.errors import Corrupt, NoSpace, NotFound, Refused
 from cfs.core.formats import check_of, with_check
@@ -34,12 +36,13 @@ from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.meta.log.wal import Wal
 from cfs.fs.meta.log.wal_format import Kind, Record
-from cfs.fs.meta.mirror import copies, copy_format, history, keeper, sources, survey
+from cfs.fs.meta.mirror import copies, copy_format, escrow, history, keeper, sources, survey
 from cfs.fs.meta.mirror.copy_format import Cipher, Frame, Header, LogWrite, Owner, Reader, files_on
 from cfs.fs.meta.mirror.directory import RealMirrorDirectory
 from cfs.fs.meta.mirror.keeper import Mirror, Need
 from cfs.fs.meta.mirror.survey import Members
 from cfs.fs.meta.state.group_record import GroupRecord, encode_group, meta_key
+from cfs.fs.node.meta_mirror import SystemHome
 from cfs.fs.node.mirrored_files import MasterKeyFile, MirroredFiles
 from cfs.fs.recovery import mirror_restore
 from cfs.fs.recovery.mirror_choice import Chooser
@@ -501,7 +504,7 @@ def test_a_changed_small_file_is_mirrored(machine):
     assert not (machine.restored / "genesis").exists()
 
 
-def test_the_old_master_key_restores_the_next_one_until_it_is_replaced(machine):
+def test_the_old_master_key_restores_the_next_one_until_that_is_confirmed(machine, tmp_path):
     restored, old, new = NodeDirectory(machine.restored), machine.home.master_key(), bytes(32)
     machine.home.write_next_master_key(new)
     machine.mirror.send_files(NEED)
@@ -509,6 +512,19 @@ def test_the_old_master_key_restores_the_next_one_until_it_is_replaced(machine):
     assert restored.next_master_key() == new
     machine.home.promote_master_key(new)
     machine.mirror.send_files(NEED)
+    assert f"save {restored.path}/master.key" in machine.restore(key=old).warnings[0]
+    assert restored.master_key() == new
+    (saved := tmp_path / "saved").write_bytes(old)
+    for wrong, reason in ((saved, "is not the key"), (machine.path / "master.key", "own file")):
+        with pytest.raises(Refused, match=reason):
+            confirm(machine.path, [wrong])
+    assert not (machine.path / "master.saved").exists()
+    saved.write_bytes(new)
+    os.link(machine.disks[0] / "metadata-mirror/1-1.escrow", blocks := tmp_path / "blocks")
+    confirm(machine.path, [saved])
+    assert (machine.path / "master.saved").read_text() == "61c0e6a742e82c0d"
+    machine.tend()
+    assert set(blocks.read_bytes()) == {0}
     with pytest.raises(Refused, match="does not open"):
         machine.restore(key=old)
     assert machine.restore(key=new).warnings == []
@@ -536,6 +552,42 @@ def test_the_copies_do_not_follow_a_damaged_master_key(machine, damage):
     machine.tend()
     assert "master.key is damaged" in machine.mirror.problems(NEED)[0]
     machine.assert_restorable(key=key)
+
+
+@pytest.mark.parametrize("is_wrong_at_start", [False, True])
+def test_a_shard_process_takes_only_the_key_that_its_main_process_uses(machine, is_wrong_at_start):
+    right, wrong = machine.home.master_key(), b"x" * 32
+    process = mock.Mock(directory=machine.path, node_directory=machine.home)
+    process.view.map.level = levels.newest()
+    machine.home.write_master_key(wrong if is_wrong_at_start else right)
+    child = SystemHome(process, None)
+    machine.home.write_master_key(wrong)
+    machine.tend()
+    key = child.master_key()
+    assert key.is_wrong if is_wrong_at_start else (key.key, key.is_wrong) == (right, False)
+    assert "master.key is damaged" in child.damage()[0]
+    (machine.path / "master.key").write_bytes(right)
+    assert (child.master_key()[::2], child.damage()) == ((right, False), [])
+    machine.home.promote_master_key(new := bytes(32))
+    assert child.master_key().key == right
+    machine.tend()
+    assert child.master_key()[::2] == (new, False)
+    machine.history.write(b"damaged")
+    assert SystemHome(process, None).master_key().is_wrong
+
+
+@pytest.mark.parametrize("deleter", ["operator", "drain"])
+def test_a_hard_link_keeps_a_copy_that_is_deleted(machine, tmp_path, deleter):
+    (copy,) = files_on(machine.disks[0])
+    os.link(copy, saved := tmp_path / "saved")
+    before = saved.read_bytes()
+    if deleter == "operator":
+        discard_mirror([copy], yes=True)
+    else:
+        machine.listed.pop(next(iter(machine.listed)))
+        machine.tend()
+    assert [path.suffix for path in copy.parent.iterdir()] == [".moved"]
+    assert saved.read_bytes().startswith(before)
 
 
 def test_a_removed_directory_takes_nothing_from_the_mirror(machine, tmp_path, monkeypatch):
@@ -646,6 +698,12 @@ def test_the_runs_have_golden_bytes_and_are_ignored_if_damaged_or_later():
     added = b'"key":[2,"ab"],"holders":["id"],"former":{"f":"/b"},"moves":[9],"check":'
     assert added in history.encode(counted)
     assert history.decode(history.encode(counted)) == counted
+    held = replace(runs, escrow={1: escrow.wrap(bytes(32), b"n" * 32, ZEROES)})
+    assert (
+        b'"escrow":{"1":"AQAAAAAAAAAAAAAAABUAV4Oze/yK6hZUAwlbXUSgyS5T'
+        b'Iw4FAGkgq73UnfN2HA5tpFnIRBq/zJvgG2hb4A=="}'
+    ) in history.encode(held)
+    assert escrow.unwrap(bytes(32), history.decode(history.encode(held)).escrow[1]) == b"n" * 32
     later = {"format": 2, "runs": []}
     for other in (
         None,

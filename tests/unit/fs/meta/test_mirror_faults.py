@@ -1,6 +1,7 @@
 """The mirror deletes nothing without evidence, and a restore claims nothing without proof."""
 
 import errno
+import itertools
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from unittest.mock import Mock
@@ -20,7 +21,7 @@ from cfs.fs.meta.mirror.keeper import MustRestore
 from cfs.fs.meta.mirror.survey import MasterKey, Members
 from cfs.fs.meta.state.group_record import meta_key
 from tests.sim.mirror import oracle
-from tests.sim.mirror.machine import GROUP, SLOT, Machine, _position
+from tests.sim.mirror.machine import GROUP, SLOT, TALLY, Machine, PowerCut, _position
 from tests.sim.mirror.story import tiny_pieces
 
 OLD = levels.MIRROR_RUNS - 1
@@ -555,6 +556,7 @@ def test_a_copy_under_an_earlier_master_key_never_stops_the_node(has_record):
     assert "is kept, because it needs another master key" in machine.problems()[0]
 
 
+@pytest.mark.old_level
 def test_the_copies_get_a_generation_when_the_feature_level_is_raised():
     machine = mirrored(level=levels.KEY_GENERATIONS - 1)
     names = set(files_of(machine))
@@ -593,10 +595,114 @@ def test_a_wrong_master_key_makes_no_copy_and_the_right_one_finds_the_old_ones()
     assert_whole(machine)
 
 
+def escrows_of(machine):
+    return {n: [f for f in d.names() if f.endswith(".escrow")] for n, d in machine.disks.items()}
+
+
+@pytest.mark.parametrize("is_renewed", [False, True])
+@pytest.mark.parametrize("used", [0, 1, 2])
+def test_every_key_since_the_saved_one_restores_the_mirror(used, is_renewed):
+    machine = mirrored()
+    for _ in range(2):
+        machine.replace_key(saves=False)
+        machine.tend() if is_renewed else machine.mirror.send_files(machine.need)
+        machine.work()
+    assert "run cfs key confirm" in machine.problems()[0]
+    assert_restores(machine, key=machine.keys[used])
+    assert machine.key.key == machine.keys[2]
+    machine.start()
+    machine.list_all()
+    machine.tend()
+    assert "run cfs key confirm" in machine.problems()[0]
+
+
+def test_the_saved_key_restores_the_mirror_wherever_the_system_disk_is_lost_in_a_rotation():
+    for cut_at in range(1, 200):
+        machine = mirrored()
+        machine.cut_at = cut_at
+        with suppress(PowerCut):
+            machine.replace_key(saves=False)
+            machine.mirror.send_files(machine.need)
+        is_finished = machine.cut_at > 0
+        assert_restores(machine)
+        machine.start()
+        machine.list_all()
+        machine.tend()
+        assert len(machine.mirror.complete) == 2
+        if is_finished:
+            return
+    raise AssertionError("the rotation never ends")
+
+
+def test_an_earlier_key_opens_nothing_once_the_new_one_is_confirmed():
+    machine = mirrored()
+    machine.replace_key(saves=False)
+    machine.tend()
+    mount(machine, "a", is_mounted=False)
+    machine.work()
+    machine.tend()
+    assert "1-1.escrow" in machine.disks["c"].names()
+    machine.save_key()
+    mount(machine, "a")
+    assert_whole(machine)
+    assert escrows_of(machine) == {"a": [], "b": [], "c": []}
+    assert b"escrow" not in machine.history.read()
+    with pytest.raises(Refused, match="does not open"):
+        machine.choose(key=machine.keys[0])
+
+
+@pytest.mark.parametrize("loss", ["confirmation", "runs", "directory", "time"])
+def test_a_key_stays_in_escrow_without_the_evidence_that_it_is_saved(loss):
+    machine = mirrored()
+    machine.save_key()
+    snapshot, confirmation = machine.snapshot(), dict(machine.key_files)
+    machine.replace_key(saves=False)
+    machine.tend()
+    if loss == "confirmation":
+        machine.key_files.clear()
+    elif loss == "runs":
+        machine.history.write(b"damaged")
+        machine.restart()
+    elif loss == "directory":
+        machine.remove_directory()
+    else:
+        machine.revert(snapshot)
+        machine.key_files = confirmation
+        mount(machine, "ab", is_mounted=False)
+        machine.start()
+        mount(machine, "ab")
+        machine.mirror.send_files(machine.need)
+    with suppress(MustRestore):
+        machine.tend()
+    assert escrows_of(machine) == {"a": ["1-1.escrow"], "b": ["1-1.escrow"], "c": []}
+    assert_restores(machine)
+
+
+@pytest.mark.parametrize("damage", ["removed", "flipped"])
+def test_a_damaged_escrow_is_written_again(damage):
+    machine = mirrored()
+    machine.replace_key(saves=False)
+    machine.tend()
+    for disk in map(machine.disks.get, "ab"):
+        disk.remove("1-1.escrow") if damage == "removed" else disk.flip("1-1.escrow", 30)
+    machine.scrub()
+    machine.tend()
+    assert_restores(machine)
+
+
+@pytest.mark.old_level
+def test_no_key_is_put_in_escrow_below_its_level():
+    machine = mirrored(level=levels.KEY_ESCROW - 1)
+    machine.replace_key(saves=False)
+    assert_whole(machine)
+    assert escrows_of(machine) == {"a": [], "b": [], "c": []}
+    assert b"escrow" not in machine.history.read()
+
+
 # --- without any copy
 
 
-@pytest.mark.parametrize("remedy", ["mount", "another disk", "give up", "no mirror"])
+@pytest.mark.parametrize("remedy", ["mount", "another disk", "give up", "a note"])
 @pytest.mark.parametrize("restarts", [False, True])
 def test_changes_wait_while_a_restore_would_miss_them_unknowingly(restarts, remedy):
     machine = mirrored()
@@ -609,10 +715,16 @@ def test_changes_wait_while_a_restore_would_miss_them_unknowingly(restarts, reme
         machine.tend()
     assert changes_of(machine) == changes
     assert "files cannot be changed, because the mirror has no disk" in machine.problems()[-1]
+    assert machine.mirror.may_be_behind
     if remedy == "give up":
         del machine.listed["a"]
-    elif remedy == "no mirror":
+    elif remedy == "a note":
         machine.wanted = 0
+        machine.restart()
+        machine.tend()
+        assert machine.mirror.must_wait
+        assert "files cannot be changed" in machine.problems()[-1]
+        mount(machine, "c")
     else:
         mount(machine, "a" if remedy == "mount" else "c")
     machine.tend()
@@ -675,12 +787,73 @@ def test_a_restore_learns_from_the_other_disks_that_the_mirror_was_turned_off():
     assert not any(disk.names() for disk in machine.disks.values())
 
 
-def test_changes_do_not_wait_on_a_node_with_a_peer():
+def test_a_restore_learns_that_the_mirror_was_turned_off_while_its_disks_were_read_only():
+    machine = mirrored()
+    machine.wanted = 0
+    with pytest.MonkeyPatch.context() as patch:
+        for name, call in itertools.product("ab", ("rename", "remove", "sync")):
+            patch.setattr(machine.disks[name], call, Mock(side_effect=OSError(errno.EROFS, "")))
+        machine.restart()
+        assert (machine.mirror.must_wait, machine.mirror.may_be_behind) == (False, True)
+        machine.work()
+    with pytest.raises(Refused, match="has gone on with"):
+        machine.choose()
+
+
+def test_copies_that_a_hold_keeps_are_marked_when_the_mirror_is_turned_off(monkeypatch):
+    machine = mirrored()
+    monkeypatch.setattr(Machine, "need", machine.need._replace(wanted=0, is_held=True))
+    machine.restart()
+    assert machine.copies() == {"a": [".outdated"], "b": [".outdated"], "c": []}
+    assert not machine.mirror.must_wait
+
+
+def test_a_mirror_that_is_turned_off_with_its_disks_present_holds_and_leaves_nothing():
+    machine = mirrored()
+    machine.replace_key(saves=False)
+    machine.tend()
+    machine.wanted = 0
+    machine.restart()
+    assert (machine.mirror.must_wait, machine.mirror.may_be_behind) == (False, False)
+    machine.tend()
+    assert machine.problems() == []
+    assert not any(disk.names() for disk in machine.disks.values())
+
+
+@pytest.mark.parametrize("remedy", ["mount", "give up"])
+@pytest.mark.parametrize("away", ["a", "ab"])
+def test_nothing_is_collected_while_a_mirror_that_is_off_has_left_a_copy_behind(away, remedy):
+    machine = mirrored()
+    mount(machine, away, is_mounted=False)
+    machine.wanted = 0
+    for _ in range(2):
+        machine.restart()
+        assert machine.mirror.may_be_behind
+        machine.tend()
+    assert "no space is freed, because the mirror is off, but /srv/a " in machine.problems()[0]
+    for name in away:
+        mount(machine, name) if remedy == "mount" else machine.listed.pop(name)
+    machine.tend()
+    assert not machine.mirror.may_be_behind
+
+
+def test_nothing_is_collected_beside_an_unknown_copy_of_a_mirror_that_is_off():
+    machine = mirrored()
+    machine.stop()
+    flip(machine.disks["a"], 20)
+    machine.wanted = 0
+    machine.start()
+    machine.tend()
+    assert machine.mirror.may_be_behind
+
+
+@pytest.mark.parametrize("wanted", [2, 0])
+def test_changes_do_not_wait_on_a_node_with_a_peer(wanted):
     machine = mirrored()
     mount(machine, "abc", is_mounted=False)
     machine.write()
-    machine.mirror.tend(machine.need._replace(has_peer=True))
-    assert not machine.mirror.must_wait
+    machine.mirror.tend(machine.need._replace(has_peer=True, wanted=wanted))
+    assert (machine.mirror.must_wait, machine.mirror.may_be_behind) == (False, False)
 
 
 # --- holding the collector
@@ -904,6 +1077,21 @@ def test_the_node_starts_once_the_newer_copies_are_discarded():
     assert machine.copies() == TWO_COPIES
 
 
+def test_a_copy_is_discarded_from_a_disk_that_is_too_full_for_its_note(monkeypatch):
+    disk = mirrored().disks["a"]
+    (name,), create = disk.names(), disk.open
+
+    def open_on_full_disk(new, **options):
+        if name in disk.names():
+            raise OSError(errno.ENOSPC, "full")
+        return create(new, **options)
+
+    monkeypatch.setattr(disk, "open", open_on_full_disk)
+    for each in (name, "1-0.moved"):
+        discard(disk, each)
+        assert disk.names() == ["1-0.moved"]
+
+
 def test_a_rebuilt_node_keeps_its_copies_until_it_has_caught_up():
     machine = mirrored()
     machine.stop()
@@ -968,6 +1156,67 @@ def test_a_start_repairs_a_stale_record_of_a_small_state(size_max, monkeypatch):
     machine.store.put(FIRST_KEY, b"an earlier value")
     machine.restart()
     assert (oracle.on_system_disk(machine) == changes_of(machine)) == (size_max > 0)
+
+
+def with_a_stale_read():
+    machine = mirrored()
+    stale = machine.store.get(SLOT + TALLY)
+    machine.work(2)
+    machine.store.put(SLOT + TALLY, stale)
+    first_segment = segments_of(machine)[-1]
+    machine.work(60)
+    assert first_segment not in segments_of(machine)
+    return machine
+
+
+@pytest.mark.parametrize("finder", [renew, Machine.scrub, None])
+def test_changes_that_rest_on_a_stale_read_are_restored_on_the_true_records(finder):
+    machine = with_a_stale_read()
+    names = set(files_of(machine))
+    if finder:
+        finder(machine)
+        machine.tend()
+        assert "run cfs node restore-meta; until then no space is freed" in machine.problems()[0]
+        assert machine.mirror.may_be_behind
+        machine.work(2)
+        machine.write()
+    assert set(files_of(machine)) == names
+    with pytest.raises(Refused, match="has read stale records"):
+        machine.choose()
+    assert_restores(machine, accept_loss=True)
+    machine.start()
+    machine.list_all()
+    machine.work()
+    assert_whole(machine)
+
+
+def test_a_node_with_stale_records_stops_before_its_copies_grow_on():
+    machine = with_a_stale_read()
+    renew(machine)
+    machine.used_bytes = -(1 << 26)
+    with pytest.raises(MustRestore, match="run cfs node restore-meta"):
+        machine.tend()
+    assert_restores(machine, accept_loss=True)
+
+
+def test_a_stale_read_is_not_restored_from_an_intact_copy_that_is_outdated():
+    machine = mirrored()
+    stale = machine.store.get(SLOT + TALLY)
+    mount(machine, "a", is_mounted=False)
+    machine.work()
+    machine.store.put(SLOT + TALLY, stale)
+    machine.work()
+    mount(machine, "a")
+    assert_restores(machine, accept_loss=True)
+
+
+def test_a_start_repairs_the_groups_of_a_large_state_that_must_be_verified(monkeypatch):
+    monkeypatch.setattr(keeper, "VERIFIED_BYTES_MAX", -1)
+    monkeypatch.setattr(keeper.Mirror.open_log, "__defaults__", ({GROUP}.__contains__,))
+    machine = mirrored()
+    machine.store.put(FIRST_KEY, b"an earlier value")
+    machine.restart()
+    assert oracle.on_system_disk(machine) == changes_of(machine)
 
 
 def test_a_start_with_a_state_beyond_repair_leaves_the_copies_current():

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -19,7 +20,7 @@ from cfs.core.api.cluster import NodeState, Profile
 from cfs.core.api.store import DiskStat, StoreStat
 from cfs.core.api.workers import WorkerStatus
 from cfs.core.errors import CfsError, Malformed, NotFound, NotLeader, Refused, Unavailable
-from cfs.core.root import commands
+from cfs.core.root import commands, records
 from cfs.core.root.rollback import COUNTER_SKIP
 from cfs.core.root.settings import SettingsRecord
 from cfs.fs.membership.directory import NodeDirectory
@@ -35,6 +36,7 @@ from cfs.fs.root.cluster.incarnations import Incarnations
 from cfs.fs.root.cluster.keys.enrolment import EnrolmentCommands
 from cfs.fs.root.cluster.keys.rotation import RotationCommands
 from cfs.fs.root.cluster.nodes import NodeRecordCommands
+from cfs.fs.root.runtime import mirrored_replica
 from cfs.fs.root.runtime.dispatcher import AdminCommands
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.session_skip import SessionSkip
@@ -252,6 +254,29 @@ def test_a_node_that_may_have_gone_back_skips_sessions_once(tmp_path: Path, is_n
         await run_all(lambda _number: skip.complete(), range(8))
         session = (await c.call("root.session", root.NewSession(client="c"))).session
         assert COUNTER_SKIP // 4 < session < COUNTER_SKIP * 3 // 4 if is_needed else session == 1
+
+    run(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("is_lost_by_the_write", [False, True])
+def test_settings_and_keys_wait_for_the_mirror_but_sessions_and_joins_do_not(
+    tmp_path: Path, monkeypatch, is_lost_by_the_write
+) -> None:
+    async def scenario(c: Cluster) -> None:
+        mirror = Mock()
+        replica = mirrored_replica.MirroredReplica(c.host, c.view, mirror)
+        secret = commands.PutSecret(name="table", blob=b"new")
+        mirror.require_copy.side_effect = [None] * is_lost_by_the_write + [Unavailable()] * 99
+        await refused(Unavailable, replica.propose(secret))
+        assert ("table" in records.read_secrets(replica.state)) == is_lost_by_the_write
+        mirror.require_copy.side_effect = Unavailable("no disk")
+        monkeypatch.setattr(c.replica, "propose", replica.propose)
+        await refused(Refused, c.admin("key_rotate"))
+        await c.add_storage("s1")
+        await refused(Refused, c.admin("revoke", name="s1", role="storage"))
+        await c.call("root.session", root.NewSession(client="c"))
+        mirror.require_copy.side_effect = [Unavailable(), None, None]
+        await c.admin("key_rotate")
 
     run(tmp_path, scenario)
 
