@@ -137,9 +137,11 @@ async def a_dead_node_is_down_in_time(scene: Scene) -> None:
         await become_idle(scene)
         await trio.sleep(phase_s)
         (machine := scene.cluster.machines["storage1"]).freeze()
-        await within(3.6, lambda: is_in(scene, "storage1", NodeState.DOWN))
-        await trio.sleep(10)
-        machine.thaw()
+        try:
+            await within(3.6, lambda: is_in(scene, "storage1", NodeState.DOWN))
+            await trio.sleep(10)
+        finally:
+            machine.thaw()
         await within(1.1, lambda: is_in(scene, "storage1", NodeState.IN))
 
 
@@ -169,10 +171,9 @@ async def a_stalled_leader_extends_the_leases(scene: Scene) -> None:
 
 async def a_hung_disk_is_reported_in_time(scene: Scene) -> None:
     await become_idle(scene)
-    scene.cluster.machines["storage1"].stalled = True
-    await within(6.6, lambda: all(d.slow_ms for d in reported(scene, "storage1").store.disks))
-    await within(5.6, lambda: all(d.hung for d in reported(scene, "storage1").store.disks))
-    scene.cluster.machines["storage1"].stalled = False
+    with patch.object(scene.cluster.machines["storage1"], "stalled", new=True):
+        await within(6.6, lambda: all(d.slow_ms for d in reported(scene, "storage1").store.disks))
+        await within(5.6, lambda: all(d.hung for d in reported(scene, "storage1").store.disks))
     await within(1.6, lambda: not any(d.hung for d in reported(scene, "storage1").store.disks))
     await scene.cluster.wait_healthy(120)
 
@@ -182,7 +183,7 @@ async def a_dead_disk_is_reported_and_repaired_in_time(scene: Scene) -> None:
     await scene.write("/file")
     await become_idle(scene)
     healing.kill_disk(scene, "storage1", 1)
-    await within(2.1, lambda: len(reported(scene, "storage1").store.usable_disks) == 2)
+    await within(1.1, lambda: len(reported(scene, "storage1").store.usable_disks) == 2)
     await within(20.6, lambda: "repair" in jobs(scene))
 
 

@@ -108,7 +108,6 @@ class Committer:
         self._client_peak = max(self._client_peak, self._client_bytes)
         self._queue.append((job, done))
         self._arrived.set()
-        note_activity()
         await done.wait()
         if job.error is not None:
             raise job.error
@@ -301,6 +300,7 @@ class Committer:
         deletes = [job for job, _ in group if isinstance(job, Delete)]
         began, position = trio.current_time(), self.disk.synced
         self._running = group
+        note_activity()
         try:
             with self.latency.waiting("commit"):
                 await self.threads.run(self.disk.commit, puts, deletes)
