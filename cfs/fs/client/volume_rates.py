@@ -19,12 +19,14 @@ WAITING_MAX = 48
 """The most waiting requests of one volume; more than one NFS connection can have in progress."""
 ALL_WAITING_MAX = 256
 """From this many waiting requests on, each volume gets only one more."""
+_SLOTS = _OPERATIONS_SLOT, _BYTES_SLOT = 0, 1
+"""The order of a volume's token buckets in the shared file."""
 
 
 def create_shared() -> int:
     """Return the descriptor of a sparse file in memory, through which processes share limits."""
     descriptor = memory_file(b"volume-rates")
-    os.ftruncate(descriptor, 2 * ALL_VOLUMES * STATE_BYTES)
+    os.ftruncate(descriptor, len(_SLOTS) * ALL_VOLUMES * STATE_BYTES)
     return descriptor
 
 
@@ -51,8 +53,9 @@ class VolumeRates:
 
     def set_limits(self, limits: Mapping[int, Limits]) -> None:
         """Replace the limits, also for the requests that are waiting."""
-        self._update(self._operations, {n: one.operations_per_s for n, one in limits.items()})
-        self._update(self._bytes, {n: one.bytes_per_s for n, one in limits.items()})
+        operations = {n: one.operations_per_s for n, one in limits.items()}
+        self._update(self._operations, _OPERATIONS_SLOT, operations)
+        self._update(self._bytes, _BYTES_SLOT, {n: one.bytes_per_s for n, one in limits.items()})
 
     def has_bandwidth_limit(self, volume: int) -> bool:
         """Return whether the bytes of a volume must be counted."""
@@ -88,9 +91,9 @@ class VolumeRates:
         if (pace := self._bytes.get(volume)) is not None:
             pace.charge(count)
 
-    def _update(self, paces: dict[int, TokenBucket], wanted: Mapping[int, int]) -> None:
+    def _update(self, paces: dict[int, TokenBucket], slot: int, wanted: Mapping[int, int]) -> None:
         for volume in paces.keys() | {volume for volume, rate in wanted.items() if rate}:
-            at, state = (2 * volume + (paces is self._bytes)) * STATE_BYTES, None
+            at, state = (len(_SLOTS) * volume + slot) * STATE_BYTES, None
             if self._states is not None:
                 state = self._states[at : at + STATE_BYTES].cast("d")
             pace = paces.setdefault(volume, TokenBucket(state))

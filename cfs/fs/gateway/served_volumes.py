@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 
-import trio
-
 from cfs.core.api.volumes import Phase, Volume, Volumes
 from cfs.fs.client.files import Files
 from cfs.fs.client.volume_rates import VolumeRates
 from cfs.net.periodic import run_periodically
+from cfs.net.reloads import Reloads
 from cfs.net.workers import Worker
 
 POLL_S = 1.0
@@ -24,9 +23,9 @@ class ServedVolumes:
     ) -> None:
         self.rates = VolumeRates(shared)
         self._fetch = fetch
-        self._epoch = self._begun = self._loaded = 0
+        self._epoch = 0
         self._by_number: dict[int, Volume] = {}
-        self._fetching = trio.Lock()
+        self._reloads = Reloads(self._load)
 
     def adopt(self, files: Files) -> None:
         """Make a protocol's client share this gateway's limits, and keep its volumes apart.
@@ -42,14 +41,14 @@ class ServedVolumes:
     async def learn(self, numbers: Iterable[int]) -> None:
         """Fetch the table if one of these volumes may be newer than it. Raises CfsError."""
         if any(number and number not in self._by_number for number in numbers):
-            await self._refresh()
+            await self._reloads.reload()
 
     async def follow(self, epoch: Callable[[], int]) -> None:
         """Fetch the table whenever the cluster map announces a change, until cancelled."""
 
         async def step() -> None:
             if epoch() != self._epoch:
-                await self._refresh()
+                await self._reloads.reload()
 
         await run_periodically(
             step,
@@ -59,17 +58,10 @@ class ServedVolumes:
             failure_event="volumes_not_fetched",
         )
 
-    async def _refresh(self) -> None:
-        """Return once the table is as new as this call; concurrent calls share one fetch."""
+    async def _load(self) -> None:
         if self._fetch is None:
             return
-        wanted = self._begun + 1
-        async with self._fetching:
-            if self._loaded >= wanted:
-                return
-            self._begun += 1
-            table = await self._fetch()
-            self._loaded = self._begun
-            self._epoch = table.epoch
-            self._by_number = {v.number: v for v in table.volumes if v.phase == Phase.READY}
-            self.rates.set_limits({n: volume.limits for n, volume in self._by_number.items()})
+        table = await self._fetch()
+        self._epoch = table.epoch
+        self._by_number = {v.number: v for v in table.volumes if v.phase == Phase.READY}
+        self.rates.set_limits({n: volume.limits for n, volume in self._by_number.items()})

@@ -27,6 +27,7 @@ from cfs.fs.gateway.served_volumes import ServedVolumes
 from cfs.net.keyed_locks import KeyedLocks
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
+from cfs.net.reloads import Reloads
 from cfs.net.system import SystemClock
 from cfs.net.workers import Worker
 
@@ -78,10 +79,7 @@ class AccessTable:
         self.oidc = Oidc()
         self._sources: dict[str, tuple[bytes, Rule]] = {}
         self._keys: dict[str, Key] = {}
-        self._fetched_at = float("-inf")
-        self._begun = self._loaded = 0
-        """The numbers of the last reload that was begun, and of the last one that succeeded."""
-        self._fetching = trio.Lock()
+        self._reloads = Reloads(self._load, REFRESH_MIN_S)
 
     @property
     def table(self) -> Namespace:
@@ -156,8 +154,7 @@ class AccessTable:
 
     async def refresh_if_possible(self) -> None:
         """Reload the table if that takes no waiting, or if it has no seal. Ignores failures."""
-        is_due = trio.current_time() >= self._fetched_at + REFRESH_MIN_S
-        if not self.seal or (is_due and not self._fetching.locked()):
+        if not self.seal or self._reloads.is_free:
             with trio.move_on_after(WAIT_S), suppress(CfsError):
                 await self.refresh()
 
@@ -166,26 +163,22 @@ class AccessTable:
 
         Raises CfsError.
         """
-        wanted = self._begun + 1
-        async with self._fetching:
-            if self._loaded >= wanted:
-                return
-            await trio.sleep_until(self._fetched_at + REFRESH_MIN_S)
-            self._begun += 1
-            table = await self._fetch()
-            if table is None:
-                raise Refused(
-                    "the root leader runs a version of cfs without S3: upgrade the metadata nodes"
-                )
-            entries = table.keys, table.buckets, table.users, table.oidc.rules
-            await self.volumes.learn({entry.volume for each in entries for entry in each})
-            self._fetched_at, self._loaded = trio.current_time(), self._begun
-            self.namespaces, self._current = divided(table, self.volumes), {}
-            self._by_name = {one.name: one for one in self.namespaces.values()}
-            self._keys = {key.access: key for key in table.keys if self._is_enabled(key)}
-            self.seal, self.oidc = table.seal.key, table.oidc
-            self._sources = {
-                name: (secret, rule)
-                for name, (secret, rule) in table.oidc.sources().items()
-                if not rule.role and rule.volume in self.namespaces
-            }
+        await self._reloads.reload()
+
+    async def _load(self) -> None:
+        table = await self._fetch()
+        if table is None:
+            raise Refused(
+                "the root leader runs a version of cfs without S3: upgrade the metadata nodes"
+            )
+        entries = table.keys, table.buckets, table.users, table.oidc.rules
+        await self.volumes.learn({entry.volume for each in entries for entry in each})
+        self.namespaces, self._current = divided(table, self.volumes), {}
+        self._by_name = {one.name: one for one in self.namespaces.values()}
+        self._keys = {key.access: key for key in table.keys if self._is_enabled(key)}
+        self.seal, self.oidc = table.seal.key, table.oidc
+        self._sources = {
+            name: (secret, rule)
+            for name, (secret, rule) in table.oidc.sources().items()
+            if not rule.role and rule.volume in self.namespaces
+        }
