@@ -57,6 +57,8 @@ SILENT_WRITERS = 14
 """From this level, an S3 listing shows the stored state of what a silent client is changing."""
 KEY_ESCROW = 14
 """From this level, an earlier master key opens a metadata mirror until the new one is saved."""
+CONTENDED_DIRECTORIES = 14
+"""From this level, a lookup can return its directory, so that S3 requests need no lease on it."""
 LOST_PATHS = 13
 """From this level, a mount's recovery log has the handles whose parent has lost its rename."""
 EXACT_HISTORIES = 13

@@ -1,9 +1,10 @@
 """Simulates compound requests under leader changes, stalls and crashes.
 
-    python -m tests.sim.compounds SEED...
+    python -m tests.sim.compounds SEED... [--paths]
 
 This is the ordinary simulation with all its checks. Its clients also
-publish closed files under absent names, and look up the names of a listing in order.
+publish closed files under absent names, and look up the names of a listing in order. With
+`--paths`, most operations do without the leases of contended directories, as S3 requests do.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import random
 import sys
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 from unittest.mock import patch
 
@@ -25,7 +27,7 @@ from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.publishing import Publisher
 from cfs.fs.meta.shard import lookups, tentative
 from tests.sim import faults, run
-from tests.sim.workload import TREE_OPS, Worker
+from tests.sim.workload import NAMES, TREE_OPS, Worker
 
 WORK_S = 12.0
 KINDS = tuple(kind for kind in faults.KINDS if kind != "upgrade")
@@ -77,6 +79,18 @@ class CompoundWorker(Worker):
                 await self._lookup(parent, entry.name)
 
 
+class PathWorker(CompoundWorker):
+    """Runs most operations as requests that name their path in advance."""
+
+    async def perform(self, object_: str, kind: str, args: tuple[Any, ...], call: Any) -> Any:
+        names = self.rng.sample([*NAMES, b"s0", b"s1"], 5)
+        along = partial(self.files.client.cache.contended.along, lambda: names)
+        is_plain = self.rng.random() < 0.2
+        return await super().perform(
+            object_, kind, args, call if is_plain else lambda: along(call())
+        )
+
+
 @contextlib.contextmanager
 def _unless_absent() -> Iterator[None]:
     try:
@@ -101,7 +115,11 @@ def counting(counts: Counter[str]) -> Iterator[None]:
         return patch.object(owner, name, call)
 
     def parts(reply: Any, *_: Any) -> tuple[Any, ...]:
-        return reply.layout and "layouts", reply.following and "following entries"
+        return (
+            reply.layout and "layouts",
+            reply.following and "following entries",
+            reply.directory and "directories",
+        )
 
     def outcome(_: Any, _self: Any, attempt: Any, *__: Any) -> tuple[str]:
         return ("renames with data" if attempt.is_renamed else "renames sent again",)
@@ -117,7 +135,7 @@ def counting(counts: Counter[str]) -> Iterator[None]:
         yield
 
 
-def run_seed(seed: int, counts: Counter[str]) -> list[str]:
+def run_seed(seed: int, counts: Counter[str], *, paths: bool = False) -> list[str]:
     """Return the violations of one seed."""
     rng = random.Random(f"{seed}/compounds")
     schedule = faults.draw(rng, WORK_S, ("kill", "client_kill", *rng.sample(KINDS, 3)))
@@ -125,7 +143,7 @@ def run_seed(seed: int, counts: Counter[str]) -> list[str]:
         at = WORK_S * 0.8 * rng.random()
         schedule.append(faults.Fault(at, kind, length_s, rng.getrandbits(32)))
     options = run.Options(seed=seed, work_s=WORK_S, schedule=schedule, plan=PLAN)
-    with patch.object(run, "Worker", CompoundWorker), counting(counts):
+    with patch.object(run, "Worker", PathWorker if paths else CompoundWorker), counting(counts):
         report = run.run_seed(options)
     counts.update({key: n for key, n in report.counts.items() if key.startswith("fault")})
     return list(report.violations)
@@ -134,9 +152,11 @@ def run_seed(seed: int, counts: Counter[str]) -> list[str]:
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("seeds", nargs="+", type=int)
+    parser.add_argument("--paths", action="store_true")
+    options = parser.parse_args()
     counts: Counter[str] = Counter()
-    for seed in parser.parse_args().seeds:
-        if violations := run_seed(seed, counts):
+    for seed in options.seeds:
+        if violations := run_seed(seed, counts, paths=options.paths):
             sys.exit(f"seed {seed}: {'; '.join(violations)}")
         print("held:", seed, flush=True)
     print(", ".join(f"{key}: {count}" for key, count in sorted(counts.items())))

@@ -495,6 +495,12 @@ class Lookup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Whether `lease` leaves out the directory (level 8)."""
     xattrs: bool = False
     """Also return the inode's extended attributes, if they are few; an older leader does not."""
+    others: tuple[bytes, ...] | None = None
+    """Also return the directory itself, and its entries with these names (level 14)."""
+
+
+LOOKUP_OTHERS_MAX = 16
+"""The most names in `Lookup.others`."""
 
 
 class LookupReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -514,6 +520,11 @@ class LookupReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Some of the entries that follow, each with attributes and a READ lease on its inode."""
     xattrs: dict[bytes, bytes] | None = None
     """All extended attributes of the inode, if they come with its lease."""
+    directory: Attr | None = None
+    directory_xattrs: dict[bytes, bytes] | None = None
+    """All extended attributes of `directory`, unless they are too large."""
+    others: tuple[DirectoryEntry, ...] = ()
+    """Those of `Lookup.others` that exist, without attributes."""
 
 
 class GetAttr(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

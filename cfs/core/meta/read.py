@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 
 import msgspec
@@ -114,6 +114,12 @@ def lookup(kv: Reader, parent: int, name: bytes) -> DirectoryEntry | None:
         raise FsError(errno.ENAMETOOLONG, f"name has {len(name)} bytes")
     slot = entries.find(kv, parent, name)
     return None if slot is None else _entry(kv, keys.name_hash(name), slot)
+
+
+def entries_named(kv: Reader, parent: int, names: Iterable[bytes]) -> tuple[DirectoryEntry, ...]:
+    """Return a directory's entries that have one of some names, without attributes."""
+    slots = filter(None, (entries.find(kv, parent, name) for name in names))
+    return tuple(_entry(kv, keys.name_hash(slot.name), slot, plain=True) for slot in slots)
 
 
 def listing(

@@ -36,6 +36,7 @@ from cfs.fs.client.annexes import Annexes
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.unlinked import ANY_INODE
 from cfs.fs.client.client import Client
+from cfs.fs.client.inodes.contended import DirectoryState
 from cfs.fs.client.inodes.name import UNKNOWN_COOKIE, CachedEntry
 from cfs.fs.client.labeling import Label, Labeler
 from cfs.fs.client.notifying import current_cause
@@ -109,10 +110,58 @@ class Names:
 
         Raises ENOENT.
         """
+        if self.client.cache.contended.has(parent):
+            return await self._contended_entry(parent, name)
         attr = self._lookup_cached(parent, name)
         if attr is None and await self._list_names(parent):
             attr = self._lookup_cached(parent, name)
         return attr if attr is not None else await self._lookup_uncached(parent, name)
+
+    async def _contended_entry(self, parent: int, name: bytes) -> Attr:
+        """Look up an entry of a contended directory, in its state if the name is on the path."""
+        contended = self.client.cache.contended
+        state = contended.state(parent)
+        if state is None or name not in state.entries:
+            if (attr := self._lookup_cached(parent, name)) is not None:
+                return attr
+            state = await self._read_state(parent) if name in contended.names() else None
+        if state is not None and name in state.entries:
+            if (entry := state.entries[name]) is None:
+                raise FsError(errno.ENOENT)
+            if entry.attr is not None and not self.outdated(entry.attr):
+                return self.view(entry.attr)
+            if (attr := await self._named(entry.ino)) is not None:
+                return attr
+        return await self._lookup_uncached(parent, name)
+
+    async def _named(self, ino: int) -> Attr | None:
+        """Return the attributes of an inode that had a name just now; None if it has lost it."""
+        try:
+            attr = await self.getattr(ino)
+        except FsError as error:
+            if not is_gone(error):
+                raise
+            return None
+        return attr if attr.nlink else None
+
+    async def _read_state(self, ino: int) -> DirectoryState | None:
+        """Fetch the state of a contended directory for the running request, if possible."""
+        contended = self.client.cache.contended
+        name, *others = contended.names()
+        try:
+            with contended.reading():
+                reply = await self._ask(ino, name, tuple(others))
+        except FsError as error:
+            if not is_gone(error):
+                raise
+            return None
+        if reply.directory is None or self.outdated(reply.directory):
+            contended.forget()
+            return None
+        entries = dict.fromkeys(others) | {e.name: e for e in reply.others} | {name: reply.entry}
+        state = DirectoryState(reply.directory, reply.directory_xattrs, entries)
+        contended.keep(state)
+        return state
 
     def try_lookup(self, parent: int, name: bytes, *, caller: Caller | None = None) -> Attr | None:
         """Look up a name in a directory if that needs no waiting.
@@ -161,7 +210,8 @@ class Names:
         return None if cached is None else cached.ino
 
     async def _lookup_uncached(self, parent: int, name: bytes) -> Attr:
-        if (known := self.said(parent, name)) and self._wants_flush(known):
+        known = self.said(parent, name)
+        if known and (self.client.cache.contended.has(known) or self._wants_flush(known)):
             with contextlib.suppress(FsError):  # the lookup reports it
                 directory = await self.getattr(known)  # a lookup would recall its delegation
                 if self.said(parent, name) == known:
@@ -194,6 +244,15 @@ class Names:
         return await self.getattr(attr.parent) if goes_up else attr
 
     async def _lookup(self, parent: int, name: bytes) -> tuple[int, Attr | None]:
+        entry = (await self._ask(parent, name)).entry
+        if entry is None:
+            raise FsError(errno.ENOENT)
+        return entry.ino, None if entry.attr is None or self.outdated(entry.attr) else entry.attr
+
+    async def _ask(
+        self, parent: int, name: bytes, others: tuple[bytes, ...] | None = None
+    ) -> meta.LookupReply:
+        """Send a lookup, and cache what leases cover of its reply."""
         client, cache, intents = self.client, self.client.cache, self.client.intents
         shard, compound = shard_of(Ino(parent)), client.has_compounds
         changes = cache.file_names.changes
@@ -206,20 +265,26 @@ class Names:
                 lease=not client.inodes.recalled(parent),
                 layout=intents.layout_bytes() if compound else 0,
                 following=intents.following(client.inodes.get(parent), name) if compound else 0,
-                entry_only=client.busy_directories.looking_up(parent),
+                entry_only=client.busy_directories.looking_up(parent)
+                or cache.contended.declines(parent),
                 xattrs=client.xattr_names.is_eager,
+                others=others,
             )
             reply: meta.LookupReply = await client.session.read(
                 shard, META_LOOKUP, request, deadline=client.deadline()
             )
             entry = reply.entry
             leased = cache.grant_directory(parent, reply.directory_lease, token)
+            if not (request.entry_only or reply.directory_lease):
+                cache.contended.lost(parent)
+            if leased and reply.directory is not None:
+                self._store_directory(reply.directory, others or (), reply, token)
             if entry is None:
                 if leased:
                     absent = CachedEntry(name, 0, 0, UNKNOWN_COOKIE, reply.at)
                     cache.store_name(parent, absent, token)
                     intents.absent(client.inodes[parent])
-                raise FsError(errno.ENOENT)
+                return reply
             for found in (*reply.following, entry):
                 if leased:
                     cache.store_entry(parent, found, reply.at, token)
@@ -233,7 +298,19 @@ class Names:
         self._fetched(attr)
         if attr is not None and attr.size and entry.kind == stat.S_IFREG:
             intents.found_file(attr.ino)
-        return entry.ino, None if attr is None or self.outdated(attr) else attr
+        return reply
+
+    def _store_directory(
+        self, attr: Attr, names: tuple[bytes, ...], reply: meta.LookupReply, token: int
+    ) -> None:
+        """Cache the leased directory that has come with a lookup, and its entries `names`."""
+        cache, found = self.client.cache, {entry.name: entry for entry in reply.others}
+        cache.store_attr(attr, 0, token)
+        for name in names:
+            if name in found:
+                cache.store_entry(attr.ino, found[name], reply.at, token)
+            else:
+                cache.store_name(attr.ino, CachedEntry(name, 0, 0, UNKNOWN_COOKIE, reply.at), token)
 
     def store_file(
         self, parent: int, entry: meta.DirectoryEntry, modes: int, token: int, changes: int | None
@@ -289,6 +366,11 @@ class Names:
         if file is not None and file.unclean:
             await client.ownership.revalidate(file, client.deadline())
         attr = client.cache.attr(ino)
+        if client.cache.contended.has(ino):
+            state = client.cache.contended.state(ino)
+            if state is None and attr is None:
+                state = await self._read_state(ino)
+            attr = attr if state is None else state.attr
         while attr is None:
             fetched = await self._fetch_attr(ino)
             # If the reply raced with a local change, use the cache or fetch again.
@@ -314,6 +396,8 @@ class Names:
             )
             self.store_attr(reply.attr, reply.lease, token)
             self._fetched(reply.attr)
+            if not (declines or reply.lease) and stat.S_ISDIR(reply.attr.mode):
+                client.cache.contended.lost(ino)
             if (newest := reply.newest) is not None and newest.entry is not None:
                 self.store_file(ino, newest.entry, newest.lease, token, changes)
                 if newest.layout is not None:
@@ -832,6 +916,8 @@ class Names:
                 client.cache.store_change(attr, token)
             absent = CachedEntry(op.name, 0, 0, UNKNOWN_COOKIE, at)
             client.cache.change_name(op.parent, absent, token)
+        if not self.outdated(directory := result.attrs[1]):
+            client.cache.contended.keep(DirectoryState(directory, None, {}))
         return result.attrs[0]
 
     async def rename(
@@ -965,6 +1051,8 @@ class Names:
         cached = self.client.cache.lookup(parent, name)
         if cached is not None:
             return cached.ino or None
+        if (state := self.client.cache.contended.state(parent)) and name in state.entries:
+            return None if (entry := state.entries[name]) is None else entry.ino
         try:
             return (await self._lookup(parent, name))[0]
         except FsError as error:

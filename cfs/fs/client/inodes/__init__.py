@@ -8,6 +8,7 @@ file_names          keeps the names of leased files when their directory's lease
 kept_layouts        keeps prefetched layouts until their files are opened
 intents             predicts what else a lookup should fetch
 busy_directories    declines leases that would be recalled before their first use
+contended           reads a directory that others keep changing once for a request, without a lease
 xattr_names         caches xattr names, for many inodes per request
 access_times        batches atime updates
 directory_reader    loads whole directories into the cache

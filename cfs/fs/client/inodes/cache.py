@@ -27,6 +27,7 @@ import msgspec
 from cfs.core.api.meta import Attr, DirectoryEntry, Held, Lease
 from cfs.core.meta import keys
 from cfs.core.meta.name_filter import NameFilter
+from cfs.fs.client.inodes.contended import ContendedDirectories
 from cfs.fs.client.inodes.file_names import FileNames
 from cfs.fs.client.inodes.inode import UNREAD_NS, Inode, Inodes
 from cfs.fs.client.inodes.name import COOKIE, UNKNOWN_COOKIE, CachedEntry
@@ -60,6 +61,7 @@ class Cache:
         self._limits = limits
         self._leases = leases
         self.file_names = FileNames(inodes, limits.inodes)
+        self.contended = ContendedDirectories(inodes, session.level)
         self._entries = 0
         self._entries_max = limits.entries
         """Number of cached directory entries that triggers eviction.

@@ -46,6 +46,8 @@ class XattrNames:
 
     async def of(self, ino: int, deadline: float) -> frozenset[bytes]:
         """Return the names of all extended attributes of an inode. Raises ENOENT."""
+        if (state := self._cache.contended.state(ino)) and state.xattrs is not None:
+            return frozenset(state.xattrs)
         inode = self._inodes[ino]
         if inode.xattr_names is not None and self._cache.leased(inode):
             return inode.xattr_names
@@ -70,6 +72,8 @@ class XattrNames:
 
     async def value(self, ino: int, name: bytes, deadline: float) -> bytes:
         """Return the value of an extended attribute, and cache a short one. Raises ENODATA."""
+        if (state := self._cache.contended.state(ino)) and state.xattrs and name in state.xattrs:
+            return state.xattrs[name]
         inode = self._inodes[ino]
         if self._cache.leased(inode) and name in inode.xattrs:
             return inode.xattrs[name]

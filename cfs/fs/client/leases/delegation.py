@@ -149,6 +149,8 @@ class Delegations:
         attr, was_delegated = inode.attr, bool(inode.modes & Lease.WRITE)
         if was_delegated:
             self.retained.pop(inode.ino, None)
+        if inode.entries or (attr is not None and stat.S_ISDIR(attr.mode)):
+            self._cache.contended.lost(inode.ino, was_delegated=was_delegated)
         if attr is not None and stat.S_ISDIR(attr.mode) and self._session.level() >= levels.TURNS:
             self._turns.share(inode.ino).size = attr.size
             if was_delegated:
@@ -196,7 +198,7 @@ class Delegations:
         return await self.entries.acquire_batch(ino, deadline)
 
     def _candidate(self, ino: int) -> Inode | None:
-        if not self._limits.delegate:
+        if not self._limits.delegate or self._cache.contended.has(ino):
             return None
         if (shared := self._turns.shared.get(ino)) is not None and shared.size >= 0:
             return self._shared_candidate(self._inodes[ino], shared)

@@ -51,6 +51,7 @@ from cfs.fs.gateway.s3.auth.namespace import (
 from cfs.fs.gateway.s3.auth.signature import parse_query, verify
 from cfs.fs.gateway.s3.auth.signed import Check, Signed
 from cfs.fs.gateway.s3.auth.transfers import watch_download, watch_upload
+from cfs.fs.gateway.s3.objects import keys
 from cfs.fs.gateway.s3.objects.buckets import Buckets
 from cfs.fs.gateway.s3.objects.expiry import Expiry
 from cfs.fs.gateway.s3.objects.listing import Lister
@@ -102,7 +103,7 @@ class Gateway:
         self._retention_clock = retention_clock or clock
         self._credentials = Credentials(access, clock, self._retention_clock, entropy)
         self._sts = StsOperations(self._credentials)
-        self._queue = files.client.queue
+        self._queue, self._contended = files.client.queue, files.client.cache.contended
         tree = Tree(files, clock, entropy)
         registry = Buckets(files)
         lister = Lister(tree)
@@ -195,8 +196,8 @@ class Gateway:
         effective = with_query_headers(request, values)
         operation = self._operation(effective, values, bucket, key)
         signed = await self._credentials.authenticate(
-            lambda keys, now_s: (
-                Signed(key=user) if user else verify(request, query, keys, now_s, path)
+            lambda known, now_s: (
+                Signed(key=user) if user else verify(request, query, known, now_s, path)
             ),
             claimed_token(request.headers, values),
         )
@@ -239,6 +240,12 @@ class Gateway:
         return replace(request, signed=signed, access=namespace, time_ns=now_ns)
 
     async def _run(self, operation: Operation, s3_request: S3Request) -> Response:
+        work = self._execute(operation, s3_request)
+        if not s3_request.key:
+            return await work
+        return await self._contended.along(partial(keys.names_on, s3_request.key), work)
+
+    async def _execute(self, operation: Operation, s3_request: S3Request) -> Response:
         # only requests without a body can be retried
         retrying = partial(retry_on_enoent, partial(operation.run, s3_request))
         if s3_request.http.method in {"GET", "HEAD"}:

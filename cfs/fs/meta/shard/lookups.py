@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from cfs.core.api import meta
 from cfs.core.api.layout import Layouts
 from cfs.core.api.meta import Lease
-from cfs.core.errors import FsError
+from cfs.core.errors import FsError, Malformed
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import read, visibility
 from cfs.fs.kv.prefetch import restarting
@@ -49,6 +49,10 @@ def lookup(
     if not is_flushed:
         leader.check_readable(reader, (request.parent,), in_doubt=False)
     entry = _lookup(leader, request, volume)
+    directory, directory_xattrs = None, None
+    others: tuple[meta.DirectoryEntry, ...] = ()
+    if request.others is not None:
+        directory, directory_xattrs, others = _directory(leader, request, reader)
     modes = Lease.READ if request.lease else Lease.NONE
     lease, layout, values = 0, None, None
     if entry is not None and entry.attr is not None:
@@ -72,7 +76,25 @@ def lookup(
         layout=layout,
         following=_leased(leader, session, request, entry, volume) if request.following > 0 else (),
         xattrs=values,
+        directory=directory,
+        directory_xattrs=directory_xattrs,
+        others=others,
     )
+
+
+def _directory(
+    leader: ShardLeader, request: meta.Lookup, reader: int
+) -> tuple[meta.Attr, dict[bytes, bytes] | None, tuple[meta.DirectoryEntry, ...]]:
+    """Return the directory of a lookup, its extended attributes, and the other entries."""
+    state, parent, names = leader.group.state, request.parent, request.others or ()
+    if len(names) > meta.LOOKUP_OTHERS_MAX:
+        raise Malformed(f"a lookup has {len(names)} names: send at most {meta.LOOKUP_OTHERS_MAX}")
+    leader.check_readable(reader, (parent,))
+    for name in names:
+        if lock := leader.locked((parent, name)):
+            raise MustWaitError(lock=lock)
+    values = xattrs.all_if_few(state, parent, xattrs.DIRECTORY_BYTES)
+    return read.attr(state, parent), values, read.entries_named(state, parent, names)
 
 
 def _lookup(

@@ -14,6 +14,8 @@ SKIPPED_MAX = 8
 """The number of other volumes' inodes with xattrs that a range may extend over on each side."""
 FEW_BYTES = 4096
 """The most bytes of extended attributes that accompany a lookup."""
+DIRECTORY_BYTES = 65_536
+"""The same for the directory of a lookup, which may hold all settings of a bucket."""
 
 
 def value(leader: ShardLeader, request: meta.GetXattr) -> meta.XattrReply:
@@ -40,12 +42,12 @@ def names(leader: ShardLeader, request: meta.ListXattr, volume: int | None) -> m
     )
 
 
-def all_if_few(state: Reader, ino: int) -> dict[bytes, bytes] | None:
-    """Return all extended attributes of an inode, or None if they exceed `FEW_BYTES`."""
+def all_if_few(state: Reader, ino: int, bytes_max: int = FEW_BYTES) -> dict[bytes, bytes] | None:
+    """Return all extended attributes of an inode, or None if they exceed `bytes_max`."""
     values, size = {}, 0
     for key, record in state.scan(*keys.xattrs_range(ino)):
         size += len(key) + len(record)
-        if size > FEW_BYTES:
+        if size > bytes_max:
             return None
         values[key[9:]] = XATTR.decode(record).value
     return values

@@ -10,6 +10,7 @@ from cfs.core.errors import CfsError
 from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations
 from cfs.fs.gateway.s3.api.lock_operations import LockOperations
 from cfs.fs.gateway.s3.auth.admitted import Admitted
+from cfs.fs.gateway.s3.objects import keys
 from cfs.fs.gateway.s3.objects.metadata import read_metadata, size_of
 from cfs.fs.gateway.s3.objects.tree import ObjectFile, Tree
 from cfs.fs.gateway.s3.objects.versions import Versions
@@ -75,12 +76,12 @@ class RemovalOperations:
         if not 0 < len(wanted) <= REMOVED_MAX:
             raise S3Error("MalformedXML", f"the request must list 1 to {REMOVED_MAX} objects")
         results: dict[Deletion, S3Error | dict[str, str]] = {}
+        contended = self._tree.files.client.cache.contended
 
         async def remove(item: Deletion) -> None:
-            single = replace(request, key=item.key, query={"versionId": item.version})
+            names = partial(keys.names_on, item.key)
             try:
-                bucket = await self._buckets.open(single, writes=True)  # policies apply per key
-                results[item] = await self._delete(single, bucket, item)
+                results[item] = await contended.along(names, self._delete_listed(request, item))
             except CfsError as error:
                 results[item] = translated(error)
 
@@ -90,6 +91,11 @@ class RemovalOperations:
         elements = [_result_element(item, results[item]) for item in wanted]
         elements = [result for result in elements if result[0] == "Error" or not quiet]
         return xml("DeleteResult", elements)
+
+    async def _delete_listed(self, request: S3Request, wanted: Deletion) -> dict[str, str]:
+        single = replace(request, key=wanted.key, query={"versionId": wanted.version})
+        bucket = await self._buckets.open(single, writes=True)  # policies apply per key
+        return await self._delete(single, bucket, wanted)
 
     async def _delete(
         self, request: S3Request, bucket: Admitted, wanted: Deletion

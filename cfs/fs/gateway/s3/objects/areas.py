@@ -36,6 +36,7 @@ class Areas:
     def __init__(self, routes: Routes) -> None:
         self._routes = routes
         self._files = routes.files
+        self._contended = routes.files.client.cache.contended
         self.legacy = LegacyAreas(routes)
 
     async def on(self, bucket: Bucket, route: Route) -> AsyncIterator[tuple[Area, bytes]]:
@@ -108,6 +109,7 @@ class Areas:
             if attr is None:
                 break
             steps.append((DirEntry(parent, name), attr))
+        self._contended.forget()  # an entry may have moved from here to its path
         return steps
 
     async def enter(self, area: Area, names: Sequence[bytes]) -> int:
@@ -125,6 +127,7 @@ class Areas:
                     "InternalError", f"{name!r} in {area.dentry.name!r} is not a directory"
                 )
             parent = attr.ino
+        self._contended.forget()  # the caller checks its key again
         return parent
 
     async def clear(self, area: Area, names: Sequence[bytes]) -> None:

@@ -19,6 +19,7 @@ from __future__ import annotations
 from urllib.parse import quote
 
 from cfs.core.api import annex
+from cfs.core.api.meta import LOOKUP_OTHERS_MAX
 from cfs.core.meta.entries import DOTS, NAME_BYTES_MAX, SNAPSHOTS
 from cfs.core.object_names import KEY_BYTES_MAX as KEY_BYTES_MAX
 from cfs.core.object_names import KEYS as KEYS
@@ -73,6 +74,13 @@ def name_of(part: bytes) -> bytes:
     text = part.decode("utf-8", "surrogateescape")
     name = text.translate(_TO_NAME).encode("utf-8", "surrogateescape")
     return name if part_of(name) == part else part
+
+
+def names_on(key: bytes) -> list[bytes]:
+    """Return the names that a request for a key looks up in its directories, the last one first."""
+    *folders, last = key.split(b"/")
+    parts = [name for part in (last, *folders) if is_part(part) for name in (part, name_of(part))]
+    return [*list(dict.fromkeys(parts))[: LOOKUP_OTHERS_MAX - 1], LEGACY_AREA, annex.ANNEX]
 
 
 def encode_hidden(rest: bytes) -> list[bytes]:

@@ -85,7 +85,7 @@ class Served:
         self.level = level
         self._table = table
         self.world: World
-        self.port = 0
+        self.port = self._second_port = 0
         self.diagnoses: dict[tuple[Ability, bool], Diagnosis] = {}
         self.files: Files
         self.gateway: Gateway
@@ -113,6 +113,11 @@ class Served:
         """Call an async function in the test S3 gateway's event loop, from another thread."""
         return trio.from_thread.run(function, *arguments, trio_token=self._token)
 
+    def second_url(self) -> str:
+        """Return the address of a second gateway, which the first call starts."""
+        self._second_port = self._second_port or self.do(self._start_gateway, "second")[1]
+        return f"http://127.0.0.1:{self._second_port}"
+
     def hidden(self, bucket: str, *names: bytes) -> int:
         """Return the inode at a path in a bucket's annex, which only the gateway can see."""
         files = self.world.clients["gateway"]
@@ -130,25 +135,28 @@ class Served:
     async def _run(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
         async with open_world(SystemClock(), self.level) as world, trio.open_nursery() as nursery:
-            self.world = world
-            access = AccessTable(self._access, volumes=await self._make_volumes())
-            await nursery.start(access.run)
-            self.gateway = gateway = Gateway(
-                files=await world.client("gateway"),
-                access=access,
-                clock=SystemClock(),
-                threads=TrioThreads(),
-                entropy=SystemEntropy(),
-                hosts=Hosts(["S3.example"]),
-                diagnose=self._diagnose,
-            )
+            self.world, self._nursery = world, nursery
+            self._keys = AccessTable(self._access, volumes=await self._make_volumes())
+            await nursery.start(self._keys.run)
+            self.gateway, self.port = await self._start_gateway("gateway")
             self.files = await world.client("mount")
-            service = Service(gateway.answer, name="s3", refuse=refuse)
-            await nursery.start(service.run, "127.0.0.1", 0)
-            self.port = service.addresses[0][1]
             self._ready.set()
             await self._ended.wait()
             nursery.cancel_scope.cancel()
+
+    async def _start_gateway(self, name: str) -> tuple[Gateway, int]:
+        gateway = Gateway(
+            files=await self.world.client(name),
+            access=self._keys,
+            clock=SystemClock(),
+            threads=TrioThreads(),
+            entropy=SystemEntropy(),
+            hosts=Hosts(["S3.example"]),
+            diagnose=self._diagnose,
+        )
+        service = Service(gateway.answer, name="s3", refuse=refuse)
+        await self._nursery.start(service.run, "127.0.0.1", 0)
+        return gateway, service.addresses[0][1]
 
     async def _make_volumes(self) -> ServedVolumes:
         """Create the volumes, which hold only small files, and let every client reach them."""
