@@ -6,6 +6,7 @@ hello         version negotiation at the start of a connection
 handlers      the dispatch table of this process's RPC methods
 tasks         concurrent tasks that raise one error instead of a group
 keyed_locks   locks that exist only while they are used
+reloads       lets concurrent callers share one reload of a table
 retry         repeats a call until it succeeds, or until a listing ends
 periodic      the loop that runs periodic background workers
 activity      lets those workers rest while their process is idle
@@ -49,6 +50,7 @@ histogram     latency histograms
 log           the logger, which does not import structlog
 usage         recent request statistics by method, client, user and directory
 pages         large buffers in huge pages
+resources     the cores and the memory that a process may use
 boot_clock    the clock of leases, which counts suspends
 system        the real clock, entropy source and thread pool
 """

@@ -10,7 +10,7 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from botocore.exceptions import ClientError
+from botocore.exceptions import ClientError, SSLError
 
 from cfs.cli.commands.up import free_port
 from cfs.fs.node import processes
@@ -118,6 +118,34 @@ class TestWhileItRuns:
                 (winner,) = filter(None, pool.map(put, range(COUNT), [name] * COUNT))
                 assert clients[0].get_object(Bucket="raced", Key=name)["Body"].read() == winner
 
+    def test_relayed_changes_are_checked_as_those_of_their_client(self, served, key):
+        clients = served.clients(key)
+        clients[0].create_bucket(Bucket="relayed")
+        denials = [
+            {
+                "Effect": "Deny",
+                "Principal": "*",
+                "Action": "s3:PutObject",
+                "Resource": f"arn:aws:s3:::relayed/d/{name}",
+                "Condition": {"IpAddress": {"aws:SourceIp": network}},
+            }
+            for name, network in (("near", "127.0.0.0/8"), ("far", "192.0.2.0/24"))
+        ]
+        clients[0].put_bucket_policy(Bucket="relayed", Policy=json.dumps({"Statement": denials}))
+        for turn in range(10):
+            for one in clients:
+                one.put_object(Bucket="relayed", Key=f"d/{turn}", Body=b"%d" % turn)
+        for one in clients:
+            one.put_object(Bucket="relayed", Key="d/far")
+            with pytest.raises(ClientError, match="AccessDenied"):
+                one.put_object(Bucket="relayed", Key="d/near")
+        numbers = [{"Key": f"d/{turn}"} for turn in range(10)]
+        for number, one in enumerate(clients):
+            one.delete_objects(Bucket="relayed", Delete={"Objects": numbers[number::COUNT]})
+        assert [o["Key"] for o in clients[0].list_objects_v2(Bucket="relayed")["Contents"]] == [
+            "d/far"
+        ]
+
     def test_a_revoked_key_ends_in_every_process(self, cluster, served):
         key = new_key(cluster)
         clients = served.clients(key)
@@ -167,6 +195,8 @@ def test_every_process_finishes_its_requests_at_a_stop(cluster, key):
     with several(cluster) as served:
         children, s3 = served.children(), client(key, served.address)
         s3.create_bucket(Bucket="finished")
+        for one in served.clients(key) * 3:  # so that the further processes relay their uploads
+            one.put_object(Bucket="finished", Key="contended")
         names = [f"object{number}" for number in range(COUNT)]
         places = [{"Bucket": "finished", "Key": name} for name in names]
         uploads = [begin_to_put(s3.generate_presigned_url("put_object", p), 200) for p in places]
@@ -193,3 +223,25 @@ def test_the_processes_serve_https_and_die_with_the_main_one(cluster, key, tmp_p
         for one in served.clients(key, verify=trusted):
             one.list_buckets()
     until(lambda: not any(map(processes.alive, children)), seconds=WAIT_S, what=served.log)
+
+
+@pytest.mark.acceptance
+def test_every_process_renews_its_certificates_for_a_new_ca(cluster, key, tmp_path):
+    trusted = tmp_path / "ca.pem"
+    with several(cluster, "--https", scheme="https") as served:
+        children, old = served.children(), admin(cluster, "s3", "ca")
+        cfs("cluster", "rotate-ca", "--dir", cluster.state / "admin", timeout=4 * WAIT_S)
+        trusted.write_text(admin(cluster, "s3", "ca"))
+        assert old.strip() not in trusted.read_text()
+
+        def create_buckets():
+            """Connect once to each process, which needs the cluster to answer."""
+            created = 0
+            for number, one in enumerate(served.clients(key, verify=trusted)):
+                with contextlib.suppress(SSLError):
+                    created += bool(one.create_bucket(Bucket=f"renewed{number}"))
+            return created == COUNT
+
+        until(create_buckets, seconds=2 * WAIT_S, what=served.log)
+        assert served.children() == children
+        until(lambda: all(served.puts().values()), seconds=WAIT_S, what=served.puts)

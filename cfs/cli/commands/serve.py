@@ -58,12 +58,18 @@ TrustedProxy = Annotated[
     ),
 ]
 S3Processes = Annotated[
-    int, typer.Option(min=1, max=64, help="Serve S3 with this many processes, for more cores.")
+    int | None,
+    typer.Option(
+        min=1,
+        max=64,
+        help="Serve S3 with this many processes. Default: 1 to 8, by the cores and the memory.",
+    ),
 ]
 ChildNumber = Annotated[int, typer.Option(hidden=True, help="Run as this child of a gateway.")]
 SharedRates = Annotated[
     int, typer.Option(hidden=True, help="The inherited file of the volumes' limits.")
 ]
+Relay = Annotated[int, typer.Option(hidden=True, help="The inherited socket to the main process.")]
 
 
 @app.command()
@@ -190,12 +196,13 @@ def gateway(
         typer.Option(help="Domain for virtual-hosted buckets (BUCKET.DOMAIN). Repeatable."),
     ] = None,
     trusted_proxy: TrustedProxy = None,
-    s3_processes: S3Processes = 1,
+    s3_processes: S3Processes = None,
     metrics: Metrics = "",
     cache_dir: CacheDir = "",
     cache_size: CacheSize = "",
     s3_process: ChildNumber = 0,
     shared_rates: SharedRates = 0,
+    relay: Relay = 0,
 ) -> None:
     """Run a gateway for any of S3, NFS and SMB.
 
@@ -210,7 +217,7 @@ def gateway(
         endpoint, words = _s3(s3, certificate, key, domain, trusted_proxy, https=https)
         if s3_process:
             child = importlib.import_module("cfs.fs.node.s3_process")
-            run_child = partial(child.run, number=s3_process, rates=shared_rates)
+            run_child = partial(child.run, number=s3_process, rates=shared_rates, relay=relay)
             run_child(directory, endpoint, cache, send_metrics=bool(metrics))
             return
         words = ["serve", "gateway", "--dir", str(directory.absolute()), *words, *cache.words()]
@@ -218,7 +225,7 @@ def gateway(
         builders.append(partial(build, endpoint=endpoint, processes=s3_processes, arguments=words))
     elif certificate or key or https or domain or trusted_proxy:
         raise ConfigurationError("the HTTPS, domain and proxy options apply to S3; add --s3")
-    elif s3_processes > 1:
+    elif s3_processes is not None:
         raise ConfigurationError("--s3-processes applies to S3; add --s3")
     builders += _file_protocols(
         nfs_listen, smb_listen, nfs=nfs, smb=smb, no_portmapper=no_portmapper
@@ -322,9 +329,8 @@ def _s3(
         raise ConfigurationError(f"--trusted-proxy: {error}; write 10.0.0.0/24") from None
     tls = None if certificate is None else _read(certificate, key).context
     service = importlib.import_module("cfs.fs.node.s3_service")
-    endpoint = service.Endpoint(
-        host=host, port=port, domains=domains, tls=tls, https=https, proxies=proxies
-    )
+    options = service.HttpOptions(domains=domains, tls=tls, proxies=proxies)
+    endpoint = service.Endpoint(host=host, port=port, options=options, https=https)
     words = [f"--s3={listen}", *(["--https"] if https else [])]
     files = {"--certificate": certificate, "--key": key}
     words += [f"{option}={path.absolute()}" for option, path in files.items() if path]

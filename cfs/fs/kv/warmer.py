@@ -16,7 +16,6 @@ import resource
 import secrets
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 
 import trio
@@ -25,6 +24,7 @@ from cfs.fs.kv.prefetch import SLOW_S, expect_faults, thread_faults, thread_run_
 from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import Threads
+from cfs.net.resources import usable_memory_bytes
 from cfs.net.workers import Worker
 
 FAULTS_MIN = 20
@@ -35,7 +35,6 @@ REST_S = 600.0
 """The least pause after a reading, in case the pages do not stay."""
 PIECE_BYTES = 4 << 20
 _MEMORY = Path("/proc/meminfo")
-_CGROUP, _CGROUPS = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup")
 
 
 class Warmer:
@@ -102,12 +101,7 @@ def _blocks_read() -> int:
 
 
 def _memory_bytes() -> int:
-    """Return the memory that the page cache can use, within the limits of this cgroup (v2)."""
+    """Return the memory that the page cache can use, within the limits of this cgroup."""
     lines = _MEMORY.read_bytes().splitlines()
     limits = [int(line.split()[1]) << 10 for line in lines if line.startswith(b"MemAvailable:")]
-    group = Path(os.fsdecode(_CGROUP.read_bytes()).partition("0::/")[2].partition("\n")[0])
-    for directory in (group, *group.parents):
-        for name in ("memory.max", "memory.high"):
-            with suppress(OSError, ValueError):  # it is missing, or says "max"
-                limits.append(int((_CGROUPS / directory / name).read_bytes()))
-    return min(limits, default=0)
+    return min([*limits, usable_memory_bytes()])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from urllib.parse import quote, urlencode
@@ -14,7 +13,7 @@ from cfs.fs.gateway.s3.auth.admitted import Admitted
 from cfs.fs.gateway.s3.gateway import Gateway
 from cfs.fs.gateway.s3.protocol.request import S3Request, key_of
 from cfs.fs.node.process import Process
-from cfs.net.http.message import Body, Request, Response
+from cfs.net.http.message import Body, BytesBody, Request, Response
 
 
 def root_key(volume: int) -> Key:
@@ -81,7 +80,7 @@ def request_for(
         path=address_of(bucket, path),
         query=urlencode(query or {}, quote_via=quote, errors="surrogateescape"),
         headers={**requester.headers, **(headers or {})},
-        body=_Bytes(body) if isinstance(body, bytes) else body,
+        body=BytesBody(body) if isinstance(body, bytes) else body,
         peer=requester.peer,
         secure=requester.secure,
     )
@@ -90,20 +89,3 @@ def request_for(
 def address_of(bucket: str, path: str) -> str:
     """Return the path of an object's URL."""
     return f"/{quote(bucket, safe='')}/{quote(key_of(path))}" if bucket else "/"
-
-
-class _Bytes:
-    """A request body in memory."""
-
-    def __init__(self, data: bytes) -> None:
-        self.length: int | None = len(data)
-        self._stream = io.BytesIO(data)
-
-    async def receive_into(self, buffer: memoryview) -> int:
-        return self._stream.readinto(buffer)
-
-    async def line(self, limit: int) -> bytes:
-        return self._stream.readline(limit)
-
-    async def read(self, limit: int) -> bytes:
-        return self._stream.read(limit)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import socket
 import zlib
 from functools import partial
 from pathlib import Path
@@ -26,6 +27,7 @@ from cfs.fs.node.process import configuration_of, run_until_signal
 from cfs.fs.node.s3_service import Endpoint, serve_s3, with_certificate
 from cfs.fs.node.s3_supervisor import Report
 from cfs.net.http.passing import Passed
+from cfs.net.http.relay import Relay
 from cfs.net.http.service import Service
 
 
@@ -36,9 +38,13 @@ def run(
     *,
     number: int,
     rates: int,
+    relay: int,
     send_metrics: bool,
 ) -> None:
-    """Run the process until SIGTERM. `rates` is the inherited descriptor of the volumes' limits."""
+    """Run the process until SIGTERM.
+
+    `rates` and `relay` are inherited descriptors: the volumes' limits, and the main process.
+    """
 
     async def serve(nursery: trio.Nursery) -> None:
         node, meter = ClientNode(directory, cache=cache, is_child=True), Meter()
@@ -59,15 +65,17 @@ def run(
         async with open_gateway(nursery, node, rates) as (own, volumes, stopped):
             passed = Passed(fileno=os.dup(0))
             passed.setblocking(False)
+            main = Relay(socket.socket(fileno=relay))
+            own.start_soon(main.run)
             await serve_s3(
                 node.process,
                 node.files,
                 partial(Service.serve, sockets=[passed]),
                 stopped,
-                endpoint=await with_certificate(node.process, own, endpoint),
+                options=await with_certificate(node.process, own, endpoint),
                 meter=meter,
                 volumes=volumes,
-                is_child=True,
+                main=main,
                 ready=lambda http: own.start_soon(keep_reporting, partial(report, http)),
             )
 

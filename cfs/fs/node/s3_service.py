@@ -11,6 +11,7 @@ from functools import partial
 
 import trio
 
+from cfs.core import levels
 from cfs.core.api.cluster import Role
 from cfs.core.api.gateways import ServiceReport
 from cfs.core.api.methods import ROOT_KEYS, ROOT_STATUS, ROOT_WEB
@@ -23,6 +24,7 @@ from cfs.fs.gateway.s3.auth.access import AccessTable
 from cfs.fs.gateway.s3.gateway import Gateway, refuse
 from cfs.fs.gateway.s3.metering import Meter
 from cfs.fs.gateway.s3.protocol.hosts import Hosts
+from cfs.fs.gateway.s3.relaying import relaying
 from cfs.fs.gateway.served_volumes import ServedVolumes
 from cfs.fs.gateway.service import Service, listen_address
 from cfs.fs.metrics import s3 as s3_metrics
@@ -31,9 +33,10 @@ from cfs.fs.node.client_node import ClientNode
 from cfs.fs.node.process import Process
 from cfs.fs.node.s3_health import Health
 from cfs.fs.node.s3_identity import current_groups
-from cfs.fs.node.s3_supervisor import S3Supervisor
+from cfs.fs.node.s3_supervisor import S3Supervisor, default_count
 from cfs.net.certificates import is_web_name
 from cfs.net.http.proxies import Network, TrustedProxies
+from cfs.net.http.relay import Relay
 from cfs.net.http.service import Service as HttpService
 from cfs.net.log import LOG
 from cfs.net.tasks import open_tasks
@@ -43,22 +46,27 @@ STOP_S = 60.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class Endpoint:
-    """The listen address, domains and TLS settings of a gateway."""
+class HttpOptions:
+    """How a gateway treats its connections, wherever they come from."""
 
-    host: str = ""
-    """The address to listen on; empty means all addresses."""
-    port: int = 0
     domains: tuple[str, ...] = ()
     """The domains for virtual-hosted bucket names."""
     tls: Callable[[], ssl.SSLContext] | None = None
-    """A function that returns the gateway's TLS context for an operator-supplied certificate.
-
-    It is unused with `https`.
-    """
-    https: bool = False
+    """Returns the TLS context for the next handshake."""
     proxies: tuple[Network, ...] = ()
     """Load balancers whose forwarding headers are trusted."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Endpoint:
+    """The listen address of a gateway, and its options."""
+
+    host: str
+    """The address to listen on; empty means all addresses."""
+    port: int
+    options: HttpOptions
+    https: bool = False
+    """Whether the cluster's CA issues the certificate."""
 
 
 async def build_s3(
@@ -67,18 +75,27 @@ async def build_s3(
     volumes: ServedVolumes,
     *,
     endpoint: Endpoint,
-    processes: int,
+    processes: int | None,
     arguments: Sequence[str],
 ) -> Service:
-    """Create the S3 service on the node's first client; `arguments` start a further process."""
+    """Create the S3 service on the node's first client; `arguments` start a further process.
+
+    Without a number of `processes`, it follows the machine.
+    """
     rates = volumes.rates.shared
     assert rates is not None
     arguments = [*arguments, "--shared-rates", str(rates)]
     if node.process.metrics:
         arguments += ["--metrics", node.process.metrics]
-    children = S3Supervisor(processes, arguments, [rates])
-    endpoint = await with_certificate(node.process, nursery, endpoint)
-    return _S3Service(node, endpoint, volumes, children)
+    process = node.process
+
+    def is_due() -> bool:
+        return processes is not None or process.view.map.level >= levels.CONTENDED_DIRECTORIES
+
+    count = processes or default_count(process.configuration.client)
+    children = S3Supervisor(count, arguments, [rates], is_due)
+    options = await with_certificate(process, nursery, endpoint)
+    return _S3Service(node, replace(endpoint, options=options), volumes, children)
 
 
 class _S3Service:
@@ -94,23 +111,21 @@ class _S3Service:
     async def run(self, stopped: trio.Event, *, task_status: trio.TaskStatus[None]) -> None:
         def ready(http: HttpService) -> None:
             self._http = http
-            tasks.start_soon(self._children.run, stopped)
             task_status.started()
 
         node, endpoint, meter = self._node, self._endpoint, Meter()
         node.collectors += [partial(s3_metrics.show, meter=meter), self._children.show]
-        async with open_tasks() as tasks:
-            await serve_s3(
-                node.process,
-                node.files,
-                partial(HttpService.run, host=endpoint.host, port=endpoint.port),
-                stopped,
-                endpoint=endpoint,
-                meter=meter,
-                volumes=self._volumes,
-                pass_on=self._children.pass_on,
-                ready=ready,
-            )
+        await serve_s3(
+            node.process,
+            node.files,
+            partial(HttpService.run, host=endpoint.host, port=endpoint.port),
+            stopped,
+            options=endpoint.options,
+            meter=meter,
+            volumes=self._volumes,
+            children=self._children,
+            ready=ready,
+        )
 
     def report(self) -> ServiceReport:
         listen = listen_address(self._endpoint.host, self._endpoint.port)
@@ -124,10 +139,13 @@ class _S3Service:
         """Do nothing: HTTP clients retry on a new connection."""
 
 
-async def with_certificate(process: Process, nursery: trio.Nursery, endpoint: Endpoint) -> Endpoint:
-    """Obtain an HTTPS certificate from the cluster's CA if requested, and keep renewing it."""
+async def with_certificate(
+    process: Process, nursery: trio.Nursery, endpoint: Endpoint
+) -> HttpOptions:
+    """Return the options, with a certificate of the cluster's CA if requested; keep renewing it."""
+    options = endpoint.options
     if not endpoint.https:
-        return endpoint
+        return options
 
     async def fetch(request: MakeWebCertificate) -> WebCertificate:
         try:
@@ -144,18 +162,18 @@ async def with_certificate(process: Process, nursery: trio.Nursery, endpoint: En
         return issued
 
     certificate = ClusterCertificate(
-        await names_of(endpoint.host, endpoint.domains),
+        await names_of(endpoint.host, options.domains),
         fetch,
         lambda: process.view.map.authority,
         process.clock,
     )
     await nursery.start(certificate.run)
-    if refused := [domain for domain in endpoint.domains if domain in certificate.omitted]:
+    if refused := [domain for domain in options.domains if domain in certificate.omitted]:
         raise Refused(
             f"the cluster issues no HTTPS certificate for {', '.join(refused)}; allow it with "
             "cfs gateway domains, or use --certificate"
         )
-    return replace(endpoint, tls=certificate.context)
+    return replace(options, tls=certificate.context)
 
 
 async def names_of(host: str, domains: Iterable[str]) -> list[str]:
@@ -181,7 +199,7 @@ async def serve_embedded(node: ClientNode, sock: socket.socket, stopped: trio.Ev
         meter, listen = Meter(), partial(HttpService.serve, sockets=[sock])
         node.collectors.append(partial(s3_metrics.show, meter=meter))
         await serve_s3(
-            node.process, files, listen, stopped, endpoint=Endpoint(), meter=meter, stop_s=1.0
+            node.process, files, listen, stopped, options=HttpOptions(), meter=meter, stop_s=1.0
         )
         await files.close()
         nursery.cancel_scope.cancel()
@@ -212,15 +230,18 @@ async def serve_s3(
     listen: Callable[..., Awaitable[None]],
     stopped: trio.Event,
     *,
-    endpoint: Endpoint,
+    options: HttpOptions,
     meter: Meter,
     stop_s: float = STOP_S,
-    is_child: bool = False,
-    pass_on: Callable[[socket.socket], bool] = lambda _connection: False,
+    children: S3Supervisor | None = None,
+    main: Relay | None = None,
     volumes: ServedVolumes | None = None,
     ready: Callable[[HttpService], None] = lambda _service: None,
 ) -> None:
-    """Serve S3 until `stopped`, then allow requests `stop_s` to finish."""
+    """Serve S3 until `stopped`, then allow requests `stop_s` to finish.
+
+    A gateway's main process has `children`, and each of those has `main`.
+    """
     access = access_table(process, volumes)
     status = partial(process.leader.call, ROOT_STATUS, GetStatus(), timeout_s=20)
     gateway = Gateway(
@@ -231,28 +252,32 @@ async def serve_s3(
         retention_clock=process.time.latest,
         threads=process.threads,
         entropy=process.entropy,
-        hosts=Hosts(endpoint.domains),
-        proxies=TrustedProxies(endpoint.proxies),
+        hosts=Hosts(options.domains),
+        proxies=TrustedProxies(options.proxies),
         diagnose=Health(process.member.name, partial(health_error, files), status).diagnose,
         root=process.leader,
     )
+    answer = gateway.answer if main is None else relaying(gateway.answer, main, files)
     service = HttpService(
-        meter.wrap(gateway.answer),
+        meter.wrap(answer),
         name="s3",
         refuse=refuse,
-        tls=endpoint.tls,
+        tls=options.tls,
         entropy=process.entropy,
-        pass_on=pass_on,
+        pass_on=children.pass_on if children else lambda _connection: False,
     )
     async with trio.open_nursery() as nursery:
         await nursery.start(access.run)
         await nursery.start(partial(listen, service))
-        if not is_child:
+        if main is None:
             nursery.start_soon(gateway.expiry.run)
             nursery.start_soon(gateway.migration.run)
             LOG.info("s3_served", addresses=[f"{host}:{port}" for host, port in service.addresses])
         ready(service)
-        await stopped.wait()
-        gateway.streams.stop()
-        await service.stop(stop_s)
+        async with open_tasks() as finishing:
+            if children is not None:
+                finishing.start_soon(children.run, stopped, gateway.answer)
+            await stopped.wait()
+            gateway.streams.stop()
+            await service.stop(stop_s)
         nursery.cancel_scope.cancel()

@@ -14,6 +14,7 @@ connection  serves the requests of one connection in order
 proxies     finds the client address behind load balancers
 service     listens, limits connections and shuts down gracefully
 passing     hands accepted connections to another process
+relay       has another process answer small requests
 client      sends outgoing requests, and keeps their connections
 routes      connects the client directly or through a proxy
 blocking    runs the client for callers that block

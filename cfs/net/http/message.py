@@ -6,6 +6,7 @@ query are not percent-decoded, because services interpret them differently.
 
 from __future__ import annotations
 
+import io
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Protocol
@@ -57,6 +58,28 @@ class Body(Protocol):
         Raises BadRequest, also if it exceeds `limit` bytes.
         """
         ...
+
+
+class BytesBody:
+    """A request body in memory."""
+
+    def __init__(self, data: bytes) -> None:
+        self.length: int | None = len(data)
+        self._stream = io.BytesIO(data)
+
+    async def receive_into(self, buffer: memoryview) -> int:
+        """Copy the next bytes into a buffer; return 0 at the end."""
+        return self._stream.readinto(buffer)
+
+    async def line(self, limit: int) -> bytes:
+        """Return the next line with its terminator, up to `limit` bytes."""
+        return self._stream.readline(limit)
+
+    async def read(self, limit: int) -> bytes:
+        """Return the entire body. Raises BadRequest if it exceeds `limit` bytes."""
+        if (self.length or 0) > limit:
+            raise BadRequest(413, f"the body has {self.length} bytes; the limit is {limit}")
+        return self._stream.read()
 
 
 @dataclass(slots=True, kw_only=True, eq=False)

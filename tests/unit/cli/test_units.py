@@ -44,7 +44,7 @@ def test_units_wait_for_readiness_never_give_up_and_allow_a_whole_stop(role, lon
     assert int(unit["TimeoutStopSec"]) > longest_stop_s
 
 
-@pytest.mark.parametrize("role", ["meta", "mount", "smb-gateway"])
+@pytest.mark.parametrize("role", ["meta", "mount", "gateway", "smb-gateway"])
 def test_a_unit_with_several_processes_outlives_one_that_runs_out_of_memory(role):
     assert settings(role).get("OOMPolicy") == "continue"  # on cgroup v2, the default stops all
 
