@@ -10,14 +10,19 @@ from __future__ import annotations
 import errno
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api import meta
-from cfs.core.api.meta import Attr, Extent
+from cfs.core.api.layout import Layouts, LayoutsReply
+from cfs.core.api.meta import Attr, Caller, Extent
+from cfs.core.api.methods import META_LAYOUTS
 from cfs.core.errors import Condemned, FsError, NoSpace
 from cfs.core.ids import Ino, shard_of
+from cfs.core.meta import access, copying
+from cfs.core.meta.extents import end_of
 from cfs.fs.client.buffer_pool import BufferPool
 from cfs.fs.client.client import Client
 from cfs.fs.client.early_upload import EarlyUpload
@@ -31,6 +36,17 @@ FILE_BYTES_MAX = 64 << 20
 """The largest file. Its operation has at most 1,024 extents, or about 150 KB."""
 BUFFER_BYTES_MAX = cache_limit(128 << 20)
 """The memory for the data of all early uploads."""
+JOINED_BYTES_MAX = 256 << 20
+"""The largest file that is joined from others, which has about half of `copying.TILES_MAX`."""
+
+
+class Joined(NamedTuple):
+    """The contents of a new file, by reference to the data of existing files."""
+
+    extents: tuple[Extent, ...]
+
+
+Contents = bytes | EarlyUpload | Joined
 
 
 class WholeFiles:
@@ -91,11 +107,39 @@ class WholeFiles:
         await self._admit(count, upload.directory)
         upload.arrived(count)
 
-    async def store(self, op: meta.Store, contents: bytes | EarlyUpload) -> Attr:
+    async def join(self, sources: Sequence[Attr], caller: Caller | None) -> Joined | None:
+        """Concatenate these versions of some files; None if they must be copied one by one.
+
+        Raises EACCES.
+        """
+        client, shard = self._client, shard_of(Ino(sources[0].ino))
+        sizes = [source.size for source in sources]
+        if sum(sizes) > JOINED_BYTES_MAX or any(shard_of(Ino(s.ino)) != shard for s in sources):
+            return None
+        inos = tuple(source.ino for source in sources)
+        request = Layouts(
+            shard=shard, session=client.session.id, inos=inos, length=max(sizes), lease=False
+        )
+        reply: LayoutsReply = await client.session.read(
+            shard, META_LAYOUTS, request, deadline=client.deadline()
+        )
+        versions = [(f.attr.ino, f.attr.data_version, end_of(f.extents)) for f in reply.layouts]
+        if versions != [(source.ino, source.data_version, source.size) for source in sources]:
+            return None
+        joined: list[Extent] = []
+        for layout in reply.layouts:
+            access.check(layout.attr, caller, access.READ)
+            at = end_of(joined)
+            joined += (replace(e, offset=at + e.offset, inline_id=0) for e in layout.extents)
+        return Joined(tuple(joined)) if 0 < len(joined) <= copying.TILES_MAX else None
+
+    async def store(self, op: meta.Store, contents: Contents) -> Attr:
         """Store a file, after its data unless that is uploaded already; it is durable on return.
 
-        Raises ENOSPC, EDQUOT, and as `meta.Store`.
+        Raises ENOSPC, EDQUOT, and as `meta.Store`; Condemned only for joined contents.
         """
+        if isinstance(contents, Joined):
+            return await self._names.store(replace(op, extents=contents.extents))
         client, directory = self._client, await self._names.getattr(op.parent)
         extents: Sequence[Extent] | None = None
         if isinstance(contents, EarlyUpload):

@@ -29,10 +29,18 @@ from cfs.core.api.object_events import Cause
 from cfs.core.errors import CfsError, FsError, suppress_errno
 from cfs.core.formats import UNREADABLE
 from cfs.core.meta import access
+from cfs.fs.client.description import describe
 from cfs.fs.client.files import Files
 from cfs.fs.client.notifying import caused_by
 from cfs.fs.gateway.s3.objects import keys, leftovers
-from cfs.fs.gateway.s3.objects.metadata import PARTS_MAX, ObjectMetadata, is_word, read_metadata
+from cfs.fs.gateway.s3.objects.metadata import (
+    PARTS_MAX,
+    ObjectMetadata,
+    decode_metadata,
+    is_word,
+    read_metadata,
+)
+from cfs.fs.gateway.s3.objects.metadata import XATTR as OBJECT_XATTR
 from cfs.fs.gateway.s3.objects.reading import Span, copy_span
 from cfs.fs.gateway.s3.objects.routes import Area
 from cfs.fs.gateway.s3.objects.tree import (
@@ -232,15 +240,15 @@ class Uploads:
 
     async def parts(self, upload: Upload) -> list[Part]:
         """List a multipart upload's stored parts by part number."""
-        parts: list[Part] = []
-
-        async def read(entry: tuple[bytes, int, bool]) -> None:
-            attr = await self._files.getattr(entry[1])
-            number = read_decimal(entry[0].decode("latin-1"))
+        entries = await self._tree.entries(upload.directory.ino)
+        found = await describe(self._files, [ino for _, ino, _ in entries], OBJECT_XATTR)
+        parts = []
+        for name, ino, _ in entries:
+            if ino not in found:
+                raise FsError(errno.ENOENT, "a part was removed while it was listed")
+            (attr, value), number = found[ino], read_decimal(name.decode("latin-1"))
             if stat.S_ISREG(attr.mode) and number is not None:
-                parts.append(Part(number, attr, await read_metadata(self._files, attr)))
-
-        await run_all(read, await self._tree.entries(upload.directory.ino), at_once=CONCURRENCY)
+                parts.append(Part(number, attr, decode_metadata(attr, value)))
         return sorted(parts, key=lambda part: part.number)
 
     # --- completing and aborting
@@ -269,6 +277,22 @@ class Uploads:
         self, bucket: Bucket, join: Completion, conditions: Mapping[str, str]
     ) -> Stored:
         """Concatenate an upload's parts into the object and remove the upload. Raises S3Error."""
+        async with self._locked(join.upload):
+            upload = await self.find(bucket, join.upload.id)
+            if attr := await self._stored(bucket, upload):  # by a gateway that then died
+                if join.destination.finish is not None:
+                    await join.destination.finish(attr)
+                raise S3Error("NoSuchUpload", f"upload {upload.id} was completed")
+            async with self._counted_once(join.parts):
+                with caused_by(Cause.COMPLETE_UPLOAD):  # this outlasts the request's handler
+                    stored = await self._concatenate(bucket, join, conditions)
+            await self.remove(upload)
+        return stored
+
+    async def _concatenate(
+        self, bucket: Bucket, join: Completion, conditions: Mapping[str, str]
+    ) -> Stored:
+        """Store the object with one operation, or else copy each part into it by reference."""
 
         async def fill(handle: int) -> ObjectMetadata:
             at = 0
@@ -278,17 +302,10 @@ class Uploads:
                 at += part.attr.size
             return join.metadata
 
-        async with self._locked(join.upload):
-            upload = await self.find(bucket, join.upload.id)
-            if attr := await self._stored(bucket, upload):  # by a gateway that then died
-                if join.destination.finish is not None:
-                    await join.destination.finish(attr)
-                raise S3Error("NoSuchUpload", f"upload {upload.id} was completed")
-            async with self._counted_once(join.parts):
-                with caused_by(Cause.COMPLETE_UPLOAD):  # this outlasts the request's handler
-                    stored = await self._writer.put_filled(join.destination, fill, conditions)
-            await self.remove(upload)
-        return stored
+        writer, parts = self._writer, [part.attr for part in join.parts]
+        return await writer.put_joined(
+            join.destination, parts, bucket.principal.caller, join.metadata, conditions
+        ) or await writer.put_filled(join.destination, fill, conditions)
 
     async def _stored(self, bucket: Bucket, upload: Upload) -> Attr | None:
         """Return the S3 object that a multipart upload created, if it was already completed."""

@@ -13,21 +13,22 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
 import trio
 from msgspec.structs import replace
 
-from cfs.core.api.meta import Attr, Create, Store
-from cfs.core.errors import CfsError, FsError, suppress_errno
+from cfs.core.api.meta import Attr, Caller, Create, Store
+from cfs.core.errors import CfsError, Condemned, FsError, suppress_errno
 from cfs.core.ids import Ino, shard_of
 from cfs.core.meta import access, protection
 from cfs.fs.client.early_upload import EarlyUpload
 from cfs.fs.client.files import Files
 from cfs.fs.client.names import RENAME_NOREPLACE
 from cfs.fs.client.receive_buffer import ReceiveBuffer
+from cfs.fs.client.whole_files import Contents, Joined
 from cfs.fs.gateway.s3.objects import inheritance
 from cfs.fs.gateway.s3.objects.metadata import XATTR, ObjectMetadata, read_metadata
 from cfs.fs.gateway.s3.objects.permissions import Permissions
@@ -105,16 +106,18 @@ class Writer:
     async def put_bytes(
         self,
         destination: Destination,
-        data: bytes | EarlyUpload,
+        data: Contents,
         metadata: ObjectMetadata,
         conditions: Mapping[str, str],
     ) -> Stored:
-        """Store an object that is in memory."""
+        """Store an object whose contents are complete."""
 
         async def store(location: Location, existing: Attr | None) -> Stored:
             op = await self._one_operation(destination, location, existing, conditions)
             if op is not None:
                 return await self._put_whole(op, data, metadata)
+            if isinstance(data, Joined):
+                raise _NeedsCopy
             body = data.data if isinstance(data, EarlyUpload) else data
             async with self._unfinished.name(location.parent) as name:
                 return await self._put_bytes(
@@ -122,6 +125,23 @@ class Writer:
                 )
 
         return await self._store_retrying(destination, conditions, store)
+
+    async def put_joined(
+        self,
+        destination: Destination,
+        parts: Sequence[Attr],
+        reader: Caller | None,
+        metadata: ObjectMetadata,
+        conditions: Mapping[str, str],
+    ) -> Stored | None:
+        """Store the concatenation of some files with one operation; None if that is impossible."""
+        if not self._may_store_whole(destination):
+            return None
+        await retry_on_enoent(lambda: self._check_near(destination, conditions))
+        joined = await self._files.whole_files.join(parts, reader)
+        with suppress(_NeedsCopy, Condemned):
+            return joined and await self.put_bytes(destination, joined, metadata, conditions)
+        return None
 
     async def _store_retrying(
         self,
@@ -184,9 +204,7 @@ class Writer:
         is_plain = destination.prepare is None and not destination.discards
         return is_plain and self._files.whole_files.available
 
-    async def _put_whole(
-        self, op: Store, data: bytes | EarlyUpload, metadata: ObjectMetadata
-    ) -> Stored:
+    async def _put_whole(self, op: Store, data: Contents, metadata: ObjectMetadata) -> Stored:
         metadata.ino, metadata.version = op.ino, 1 + bool(data)
         op = replace(op, xattrs=(*op.xattrs, (XATTR, metadata.encoded())))
         try:
@@ -251,8 +269,7 @@ class Writer:
         files = self._files
 
         async def begin() -> tuple[int, Attr]:
-            location = await (destination.near or destination.find)()
-            existing = await self._check(location, conditions)
+            location, existing = await self._check_near(destination, conditions)
             return await files.create_unnamed(
                 location.parent,
                 inheritance.first_mode(location, existing),
@@ -342,6 +359,13 @@ class Writer:
         except FsError as error:
             raise _moved(error) from None
 
+    async def _check_near(
+        self, destination: Destination, conditions: Mapping[str, str]
+    ) -> tuple[Location, Attr | None]:
+        """Like `_check`, at the tentative location, which needs no new directories."""
+        location = await (destination.near or destination.find)()
+        return location, await self._check(location, conditions)
+
     async def _check(self, location: Location, conditions: Mapping[str, str]) -> Attr | None:
         """Check write preconditions and return the file to replace, if any. Raises S3Error."""
         return await retry_on_enoent(lambda: self._replaced(location, conditions))
@@ -368,8 +392,7 @@ class Writer:
         """Check a large object before its body is read; return its upload, if it can have one."""
 
         async def begin() -> EarlyUpload | None:
-            location = await (destination.near or destination.find)()
-            await self._check(location, conditions)
+            location, _ = await self._check_near(destination, conditions)
             owner = location.owner
             new = Create(parent=location.parent, name=b"", mode=0, uid=owner.uid, gid=owner.gid)
             return await self._files.whole_files.begin(length, new)
@@ -468,6 +491,10 @@ def summed(metadata: ObjectMetadata, payload: Payload) -> ObjectMetadata:
 
 class _Moved(Exception):
     """Raised to retry a write whose destination changed concurrently."""
+
+
+class _NeedsCopy(Exception):
+    """Raised if one operation cannot store joined parts at their destination."""
 
 
 def _moved(error: FsError) -> Exception:

@@ -29,6 +29,7 @@ def users():
 def unnamed(monkeypatch):
     """Make every large body go through an unnamed file, as one does that cannot stay in memory."""
     monkeypatch.setattr(whole_files, "FILE_BYTES_MAX", 0)
+    monkeypatch.setattr(whole_files, "JOINED_BYTES_MAX", 0)
 
 
 @pytest.fixture(params=["in memory", "unnamed"])

@@ -56,15 +56,20 @@ def test_a_put_is_one_operation(gateway, kind, size):
     assert calls == (["Store"] if kind == "new" else ["meta.lookup", "Store"])
 
 
-def test_a_part_is_one_operation(gateway):
+def test_a_part_is_one_operation_and_so_is_the_object_that_joins_the_parts(gateway):
     served, s3 = gateway
     target = {"Bucket": "parts", "Key": "key"}
     s3.create_bucket(Bucket="parts")
     target["UploadId"] = s3.create_multipart_upload(**target)["UploadId"]
-    for number in range(1, 4):
+    for number in range(1, 5):
         part = partial(s3.upload_part, **target, PartNumber=number, Body=bytes(8 << 20))
         calls = calls_of(served, part)
     assert calls == ["Store"]
+    listed = s3.list_parts(**target)["Parts"]
+    parts = {"Parts": [{name: part[name] for name in ("PartNumber", "ETag")} for part in listed]}
+    calls = calls_of(served, lambda: s3.complete_multipart_upload(**target, MultipartUpload=parts))
+    assert calls.count("Store") == 1
+    assert not {"MakeOrphan", "CopyRange", "meta.layout", "meta.listxattr"} & set(calls)
 
 
 def test_a_first_head_is_one_request_and_a_listing_takes_no_leases(gateway):

@@ -62,11 +62,11 @@ def replace_long(s3: Any, target: dict[str, str]) -> Scenario:
 
 
 def unnamed(story: Callable[..., Scenario]) -> Callable[..., Scenario]:
-    """Make a story's long body go through an unnamed file."""
+    """Make a story's long body, or its parts, go through an unnamed file."""
 
     def changed(s3: Any, target: dict[str, str]) -> Scenario:
         scenario = story(s3, target)
-        without_memory = mock.patch.object(whole_files, "FILE_BYTES_MAX", 0)
+        without_memory = mock.patch.multiple(whole_files, FILE_BYTES_MAX=0, JOINED_BYTES_MAX=0)
         return scenario._replace(request=without_memory(scenario.request))
 
     changed.__name__ = f"{story.__name__}_unnamed"
@@ -189,6 +189,7 @@ def empty_later(s3: Any, served: Served, bucket: str) -> None:
         remove_marker,
         upload,
         complete,
+        unnamed(complete),
         abort,
         copy,
     ],

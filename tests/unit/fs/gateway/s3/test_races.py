@@ -33,7 +33,7 @@ def owner_of(served: Served, operation: str) -> Any:
     files = served.gateway.expiry._files
     if operation == "read":
         return files._reader
-    return files.whole_files if operation in {"begin", "received", "store"} else files
+    return files.whole_files if operation in {"begin", "join", "received", "store"} else files
 
 
 @contextmanager

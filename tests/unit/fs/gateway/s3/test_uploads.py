@@ -2,8 +2,10 @@
 
 import base64
 import hashlib
+import random
 import zlib
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 import trio
@@ -11,10 +13,12 @@ from boto3.s3.transfer import TransferConfig
 from botocore.exceptions import ClientError
 from urllib3 import HTTPResponse
 
+from cfs.core.meta import commands
 from cfs.fs.gateway.s3.objects import uploads
 from cfs.fs.gateway.s3.protocol import checksum_join, digests, responses
 from tests.unit.fs.gateway.s3.served import BOTH_LAYOUTS, Served
 from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
+from tests.unit.fs.gateway.s3.test_races import before
 
 pytestmark = [BOTH_LAYOUTS, pytest.mark.usefixtures("served")]
 MIB = 1 << 20
@@ -38,6 +42,7 @@ def complete(s3, upload, parts, **more):
     return s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts}, **more)
 
 
+@pytest.mark.usefixtures("unnamed")
 def test_a_slow_completion_keeps_the_connection_alive(
     served: Served, bucket: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -241,3 +246,37 @@ def test_the_list_of_10000_parts_with_the_longest_checksums_is_not_too_large(s3,
         parts = [{"PartNumber": number, **part} for number in range(1, 10_001)]
         with pytest.raises(ClientError, match=code):
             complete(s3, upload, parts)
+
+
+@pytest.mark.usefixtures("both_uploads")
+@pytest.mark.parametrize("last", [0, 7, 100_000])
+def test_parts_of_any_kind_are_joined(s3, bucket, last):
+    bodies = [random.Random(last).randbytes(size) for size in (5 * MIB + 1, 5 * MIB, last)]
+    upload = begin(s3, bucket)
+    etag = complete(s3, upload, send(s3, upload, bodies))["ETag"]
+    got = s3.get_object(Bucket=bucket, Key="whole")
+    assert (got["ETag"], got["Body"].read()) == (etag, b"".join(bodies))
+
+
+def test_parts_that_the_collector_is_examining_are_copied_instead(s3, served, bucket):
+    body, upload = random.Random(1).randbytes(200_000), begin(s3, bucket)
+    parts, data = send(s3, upload, [body]), served.world.data
+    segment = data.session.to_bytes(8, "big") + data.count.to_bytes(8, "big")
+    batch = commands.Batch(1, (commands.Condemn(round=1, segments=(segment,)),))
+    served.do(served.world.groups[1].propose, commands.encode_batch(batch))
+    sent = data.sent_bytes()
+    complete(s3, upload, parts)
+    assert data.sent_bytes() > sent
+    assert s3.get_object(Bucket=bucket, Key="whole")["Body"].read() == body
+
+
+def test_a_part_that_is_replaced_during_the_completion_is_never_mixed_up(s3, served, bucket):
+    upload = begin(s3, bucket)
+    parts = send(s3, upload, [b"old" * 50_000])
+    with (
+        before(served, "join|create_unnamed", lambda: send(s3, upload, [b"new" * 50_000])),
+        suppress(ClientError),
+    ):
+        complete(s3, upload, parts)
+    for listed in s3.list_objects_v2(Bucket=bucket).get("Contents", ()):
+        assert s3.get_object(Bucket=bucket, Key=listed["Key"])["Body"].read() == b"old" * 50_000
