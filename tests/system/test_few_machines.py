@@ -326,7 +326,11 @@ def test_changes_wait_and_reads_go_on_while_the_mirror_has_no_disk(tmp_path, new
             writing.result(2 * WAIT_S)
         cfs(*setting)
         wait_for_mirror(cluster, 2)
-        restore_meta(cluster, lose_system_disk(cluster, disks), disks)
+        key, former, disks = lose_system_disk(cluster, disks), disks, [new_disk(), new_disk()]
+        for old, new in zip(former, disks, strict=True):  # the node must find them at other paths
+            shutil.copytree(old, new, dirs_exist_ok=True)
+            run("umount", old)
+        restore_meta(cluster, key, disks)
         cluster.up(*as_options(disks))
         assert (cluster.mount / "new").read_text() == SECRET
         assert re.search(r"grace_s +77 ", admin(cluster, "settings").stdout)

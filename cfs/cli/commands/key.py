@@ -190,5 +190,7 @@ def confirm(
         runs = RealStateFile(directory / history.FILE_NAME)
         wait_s = RELEASE_S if processes.running(directory) else 0
         is_pending = bool(poll_while(lambda: history.read(runs).escrow, bool, wait_s))
-    effect = "once the node runs, " * is_pending + "earlier keys no longer open its mirror"
+    effect = "earlier keys no longer open its mirror"
+    if is_pending:
+        effect = "earlier keys open its mirror until the node runs and has seen this"
     report("confirmed", f"this is the node's master key; {effect}", as_json=as_json)

@@ -138,6 +138,11 @@ class MetaMirror(ports.Mirror):
         """Return whether the copies did not confirm the node's state at its start."""
         return self._mirror is not None and self._mirror.may_have_gone_back
 
+    def outage(self) -> int:
+        """Return a number that grows with each period in which changes wait; 0 outside them."""
+        mirror = self._mirror
+        return 1 + mirror.filled_count if mirror is not None and mirror.must_wait else 0
+
     def require_copy(self) -> None:
         """Raise Unavailable while a change must not be acknowledged."""
         if self._mirror is not None and self._mirror.must_wait:

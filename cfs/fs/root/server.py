@@ -202,7 +202,9 @@ class RootServer:
         self, runtime: Runtime, cluster: Cluster, access: Access, number: Number
     ) -> Feature:
         is_in_doubt = runtime.mirror.may_have_gone_back()
-        skip = SessionSkip(runtime.replica, runtime.entropy, is_needed=is_in_doubt)
+        skip = SessionSkip(
+            runtime.replica, runtime.entropy, is_needed=is_in_doubt, outage=runtime.mirror.outage
+        )
         service = RootService(
             replica=runtime.replica,
             view=runtime.view,

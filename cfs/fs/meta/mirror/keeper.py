@@ -155,6 +155,8 @@ class Mirror:
         """Whether a listed disk has not been searched for a newer copy since the start."""
         self.may_have_gone_back = False
         """Whether a lone node has started with an earlier state that its disks did not confirm."""
+        self.filled_count = 0
+        """The number of copies that this run has completed."""
         self._last_note: int | None = None
         """The number of the notes which say that the mirror has ended in this run."""
         self._has_left_note = False
@@ -647,6 +649,7 @@ class Mirror:
             for copy in targets:
                 if (yield from self._prove(copy)):
                     copy.is_filled = True
+                    self.filled_count += 1
                     self._survey.remember(copy)
                     self._copies.wait(self._copies.send(None))
                     self._machine.step(machine.SourceChecked(is_intact=True))

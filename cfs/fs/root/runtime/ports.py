@@ -180,6 +180,10 @@ class Mirror:
         """Return whether the copies did not confirm the node's state at its start."""
         return False
 
+    def outage(self) -> int:
+        """Return a number that grows with each period in which changes wait; 0 outside them."""
+        return 0
+
     def require_copy(self) -> None:
         """Raise Unavailable while a change must not be acknowledged."""
 

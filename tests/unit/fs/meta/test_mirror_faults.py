@@ -1199,6 +1199,16 @@ def test_a_node_with_stale_records_stops_before_its_copies_grow_on():
     assert_restores(machine, accept_loss=True)
 
 
+def test_no_restore_is_advised_once_the_copies_with_a_stale_read_have_failed():
+    machine = with_a_stale_read()
+    renew(machine)
+    for name in "ab":
+        machine.disks[name].fail_sync()
+    machine.write()
+    machine.tend()
+    assert "take a metadata backup" in machine.problems()[-1]
+
+
 def test_a_stale_read_is_not_restored_from_an_intact_copy_that_is_outdated():
     machine = mirrored()
     stale = machine.store.get(SLOT + TALLY)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from types import SimpleNamespace
@@ -254,6 +255,20 @@ def test_a_node_that_may_have_gone_back_skips_sessions_once(tmp_path: Path, is_n
         await run_all(lambda _number: skip.complete(), range(8))
         session = (await c.call("root.session", root.NewSession(client="c"))).session
         assert COUNTER_SKIP // 4 < session < COUNTER_SKIP * 3 // 4 if is_needed else session == 1
+
+    run(tmp_path, scenario)
+
+
+def test_sessions_are_skipped_once_in_each_outage_of_the_mirror(tmp_path: Path) -> None:
+    async def scenario(c: Cluster) -> None:
+        outage = Mock(side_effect=[0, 1, 1, 0, 3])
+        skip = SessionSkip(c.replica, SeededEntropy(), is_needed=False, outage=outage)
+        sessions = [0]
+        for _ in range(5):
+            await skip.complete()
+            sessions.append((await c.call("root.session", root.NewSession(client="c"))).session)
+        is_skipped = [b - a > COUNTER_SKIP // 4 for a, b in itertools.pairwise(sessions)]
+        assert is_skipped == [False, True, False, False, True]
 
     run(tmp_path, scenario)
 
