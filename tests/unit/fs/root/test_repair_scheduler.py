@@ -77,6 +77,43 @@ def test_a_job_that_skipped_groups_is_restarted_only_when_due(
     assert poll() == after[1], "a new leader cannot tell whether the disks have changed"
 
 
+@pytest.mark.parametrize(("disks", "starts"), [((b"a",), 1), ((b"a", b"b"), 2)])
+def test_a_disk_that_returns_before_a_repair_is_seen_to_end_retries_it(
+    disks: tuple[bytes, ...], starts: int
+) -> None:
+    root, _ = placed(4)
+    clock, started = FixedClock(), []
+
+    async def start(kind: str, spec: Any, **_how: Any) -> int:
+        now_ms = clock.time_ns() // 1_000_000
+        job = JobRecord(
+            number=1,
+            kind=kind,
+            spec=spec,
+            key=kind,
+            state=JobState.DONE,
+            started_by="cluster",
+            started_ms=now_ms,
+            updated_ms=now_ms,
+            result={"groups_left": 2},
+        )
+        root.kv.put(records.number_key(records.JOB_PREFIX, 1), records.encode(job))
+        started.append(kind)
+        return 1
+
+    scheduler = RepairScheduler(
+        replica=cast("Any", SimpleNamespace(state=root.kv)),
+        mover=cast("Any", None),
+        jobs=cast("Any", SimpleNamespace(start=start)),
+        detector=cast("Any", None),
+        clock=clock,
+    )
+    for reported in ((b"a",), disks):
+        scheduler._disks[1] = reported
+        trio.run(scheduler.start, "repair", {})
+    assert len(started) == starts
+
+
 def test_golden_bytes_of_disks_that_were_added_beside_a_missing_one() -> None:
     command = commands.SetDisks(node_id=3, disks=(b"a", b"b"), added=1)
     expected = b"\x01\x97\xa5disks\x03\x92\xc4\x01a\xc4\x01b\x00\x00\x90\x01"

@@ -81,6 +81,8 @@ class RepairScheduler:
         self._missing: dict[int, float] = {}
         self._left: dict[int, object] = {}
         """For each repair job that skipped groups, the placement and the disks at its end."""
+        self._started_with: dict[int, int] = {}
+        """The disks at the start of each repair job; they can change before its end is seen."""
         self._disks: dict[int, tuple[bytes, ...]] = {}
         """The working disks that each storage node has last reported."""
         self._targets: set[tuple[int, int]] = set()
@@ -113,6 +115,7 @@ class RepairScheduler:
         """Reset the repair job scheduler when this node becomes the root Raft leader."""
         self._missing.clear()
         self._left.clear()
+        self._started_with.clear()
         self._inherited = {j.number for j in jobs.read_jobs(self._replica.state) if jobs.is_over(j)}
         self._summary = _Summary()
         self._stable_since = None
@@ -353,10 +356,14 @@ class RepairScheduler:
             return
         if any(map(self._delays_next, previous)):
             return
+        disks = hash(tuple(self._disks.items()))
         try:
-            await self._jobs.start(kind, spec, started_by=STARTED_BY, rate=rate)
+            number = await self._jobs.start(kind, spec, started_by=STARTED_BY, rate=rate)
         except Refused as error:
             LOG.info("job_not_started", kind=kind, error=str(error))
+        else:
+            if kind == "repair":
+                self._started_with[number] = disks
 
     def _delays_next(self, job: JobRecord) -> bool:
         """Return whether a background job ended too recently to restart it automatically."""
@@ -366,9 +373,12 @@ class RepairScheduler:
             return age_s < HELD_S
         if not job.result.get("groups_left") or age_s >= RETRY_S:
             return False
-        basis = get_counters(self._replica.state).placement_epoch, hash(tuple(self._disks.items()))
         if job.kind != "repair":
             return True
+        disks = hash(tuple(self._disks.items()))
+        if self._started_with.get(job.number, disks) != disks:
+            return False
+        basis = get_counters(self._replica.state).placement_epoch, disks
         return (
             job.number not in self._inherited and self._left.setdefault(job.number, basis) == basis
         )
