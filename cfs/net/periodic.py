@@ -41,8 +41,9 @@ def next_poll_at(interval_s: float) -> float:
     """
     latest = trio.current_time() + interval_s
     for grid_s in _GRIDS_S:
-        if interval_s % grid_s == 0 and latest % grid_s <= interval_s / 2:
-            return latest - latest % grid_s
+        if interval_s % grid_s == 0:
+            # If the grid's next time is too near, half a pause brings the one after it into reach.
+            return latest - min(latest % grid_s, interval_s / 2)
     return latest
 
 

@@ -48,7 +48,8 @@ def test_a_step_without_a_failure_event_must_not_fail():
     assert play([None, Refused("unexpected")], wait_first=True) == [(10, ""), (20, "")]
 
 
-def test_workers_that_start_at_different_times_wake_together_and_keep_their_periods():
+@pytest.mark.parametrize("phase", [0.37, 0.5, 0.6, 0.8])
+def test_workers_that_start_at_different_times_wake_together_and_keep_their_periods(phase):
     starts = {0.25: [], 0.5: [], 1.0: [], 2.0: []}
 
     async def work(interval_s):
@@ -56,7 +57,7 @@ def test_workers_that_start_at_different_times_wake_together_and_keep_their_peri
             starts[interval_s].append(trio.current_time())
             await trio.sleep(0.01)
 
-        await trio.sleep(0.37 * interval_s)
+        await trio.sleep(phase * interval_s)
         await run_periodically(step, interval_s)
 
     async def main():
