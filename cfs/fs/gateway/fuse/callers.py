@@ -84,11 +84,19 @@ def _mapped(pid: int, kind: str) -> list[range]:
     return [range(first, first + count) for _, first, count in rows]
 
 
+def shows_own_pids() -> bool:
+    """Return False if /proc is missing, or belongs to another pid namespace with different ids."""
+    try:
+        return Path("/proc/self").readlink().name == str(os.getpid())
+    except OSError:
+        return False
+
+
 def read_thread(pid: int) -> Thread | None:
     """Read a thread's fsuid, fsgid, groups and capabilities, or None if it is not in /proc."""
+    if not shows_own_pids():
+        return None
     try:
-        if Path("/proc/self").readlink().name != str(os.getpid()):
-            return None  # this /proc belongs to another pid namespace, with different ids
         status = Path(f"/proc/{pid}/status").read_bytes()
     except OSError:
         return None
@@ -117,9 +125,9 @@ class Creator(TypedDict):
 
 def is_elsewhere(thread: int, pid: int) -> bool:
     """Return whether a thread is known to belong to another process than `pid`."""
+    if not shows_own_pids():
+        return False
     try:
-        if Path("/proc/self").readlink().name != str(os.getpid()):
-            return False  # this /proc belongs to another pid namespace, with different ids
         return bool(pid) and str(pid) not in os.listdir(f"/proc/{thread}/task")  # noqa: PTH208
     except OSError:
         return False

@@ -22,10 +22,10 @@ from pathlib import Path
 import trio
 
 from cfs.core.api.meta import Caller
-from cfs.core.ledger import UNIDENTIFIED, Ledger
+from cfs.core.ledger import NO_HANDLE, UNIDENTIFIED, Ledger
 from cfs.fs.client.handles import Handles
 from cfs.fs.client.programs import CURRENT, USER
-from cfs.fs.gateway.fuse.callers import GROUP_CACHE_MAX, GROUP_CACHE_S, read_thread
+from cfs.fs.gateway.fuse.callers import GROUP_CACHE_MAX, GROUP_CACHE_S, read_thread, shows_own_pids
 from cfs.fs.gateway.fuse.kernel.flags import WRITE_CACHE
 from cfs.fs.gateway.fuse.kernel.heirs import Heirs
 from cfs.fs.gateway.fuse.kernel.message import Request
@@ -65,13 +65,14 @@ _CHANGES = (
     Opcode.SYMLINK,
     Opcode.UNLINK,
 )
-_ATTRIBUTED = (*_CHANGES, Opcode.IOCTL, Opcode.OPEN, Opcode.SETLK, Opcode.SETLKW, Opcode.TMPFILE)
+_LOCKS = (Opcode.SETLK, Opcode.SETLKW)
+_ATTRIBUTED = (*_CHANGES, *_LOCKS, Opcode.IOCTL, Opcode.OPEN, Opcode.TMPFILE)
 
 
-def program_of(thread: int, heirs: Heirs) -> int:
+def program_of(thread: int, heirs: Heirs, fh: int = NO_HANDLE) -> int:
     """Return the id of the session to which a thread's process belongs."""
     session, period = _session_of(thread), int(time.monotonic() / OWNER_S)
-    return session and heirs.program_of(_owner_of(session, period), thread, period)
+    return session and heirs.program_of(_owner_of(session, period), thread, period, fh)
 
 
 def _session_of(thread: int) -> int:
@@ -85,7 +86,7 @@ def _session_of(thread: int) -> int:
 def _owner_of(session: int, _period: int) -> int:
     """Follow the parents of session leaders for as long as they are `WRAPPERS`."""
     with contextlib.suppress(OSError):  # a process has exited, or is hidden
-        for _ in range(WRAPPERS_MAX if _shows_own_pids() else 0):
+        for _ in range(WRAPPERS_MAX if shows_own_pids() else 0):
             parent = parent_of(session)
             if Path(f"/proc/{parent}/comm").read_bytes()[:-1] not in WRAPPERS:
                 break
@@ -114,18 +115,23 @@ def with_programs(table: dict[int, Handler], handles: Handles, heirs: Heirs) -> 
             opened = handles.files.get(request.fields[field])
             is_write_back = request.opcode == Opcode.WRITE and request.fields[3] & WRITE_CACHE
             if opened is not None and request.pid and not is_write_back:
-                opened.program = program_of(request.pid, heirs) or opened.program or UNIDENTIFIED
+                program = program_of(request.pid, heirs, opened.fh)
+                opened.program = program or opened.program or UNIDENTIFIED
             return handler(request)
 
         return handle
 
-    wrapped = {int(op): _attributed(table[op], heirs, changes=op in _CHANGES) for op in _ATTRIBUTED}
+    wrapped = {int(op): _attributed(table[op], heirs, op) for op in _ATTRIBUTED}
     return table | wrapped | {int(op): as_writer(table[op], at) for op, at in _WRITES.items()}
 
 
-def _attributed(handler: Handler, heirs: Heirs, *, changes: bool) -> Handler:
+def _attributed(handler: Handler, heirs: Heirs, opcode: Opcode) -> Handler:
+    changes, locks = opcode in _CHANGES, opcode in _LOCKS
+
     def handle(request: Request) -> HandlerResult:
-        program, user = program_of(request.pid, heirs), user_of(request.pid) if changes else None
+        fh = request.fields[0] if locks else NO_HANDLE
+        program = program_of(request.pid, heirs, fh)
+        user = user_of(request.pid) if changes else None
         tokens = CURRENT.set(program), USER.set(user)
         try:
             reply = handler(request)
@@ -162,10 +168,6 @@ def _sessions() -> set[int] | None:
     """Return the sessions of all processes, or None if /proc does not show them."""
     with contextlib.suppress(OSError):
         pids = {int(path.name) for path in Path("/proc").iterdir() if path.name.isdigit()}
-        if _shows_own_pids() and 1 in pids:  # with hidepid, other users' processes are missing
+        if shows_own_pids() and 1 in pids:  # with hidepid, other users' processes are missing
             return set(map(_session_of, pids))
     return None
-
-
-def _shows_own_pids() -> bool:
-    return Path("/proc/self").readlink().name == str(os.getpid())

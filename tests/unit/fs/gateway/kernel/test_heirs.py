@@ -16,7 +16,7 @@ from cfs.fs.client.numbers import inode_of
 from cfs.fs.client.programs import Programs
 from cfs.fs.gateway.fuse.kernel import heirs
 
-HOLDER = 1 << 30
+HOLDER, OTHER = 1 << 30, 1 << 29
 DAEMON = """
 import os, sys
 if not os.fork():
@@ -33,13 +33,17 @@ sys.stdin.read()
         ("its child calls", True),
         ("nothing is inherited", False),
         ("the lock is shared", False),
-        ("the file has another handle", False),
+        ("another program has the file open", True),
+        ("it locks through a second handle of the holder", True),
+        ("it has opened the file itself", False),
+        ("it locks through another program's handle", False),
+        ("the lock has another mode", False),
         ("ANCESTORS_MAX", False),
         ("DESCRIPTORS_MAX", False),
         ("HEIRS_MAX", False),
     ],
 )
-def test_a_session_with_the_only_handle_of_an_exclusive_lock_is_its_heir(
+def test_a_session_with_the_handle_of_an_exclusive_lock_is_its_heir(
     case, is_heir, tmp_path, monkeypatch
 ):
     limits = {"ANCESTORS_MAX": 1, "DESCRIPTORS_MAX": 3, "HEIRS_MAX": 0}
@@ -49,10 +53,13 @@ def test_a_session_with_the_only_handle_of_an_exclusive_lock_is_its_heir(
         status, record = os.fstat(lock.fileno()), OwnerLocks(HOLDER)
         kind = LockKind.READ if case == "the lock is shared" else LockKind.WRITE
         record.ranges, record.fhs = (Range(0, 1, kind, 0),), {5}
-        file = SimpleNamespace(ino=inode_of(status.st_ino), handle_count=1 + ("another" in case))
+        file = SimpleNamespace(ino=inode_of(status.st_ino))
         programs = Programs(Ledger(), levels.newest, lambda *_: None)
         programs.locked(HOLDER, file.ino, record)
-        handles = SimpleNamespace(files={5: SimpleNamespace(file=file)})
+        flags = os.O_RDONLY if case == "the lock has another mode" else os.O_WRONLY
+        handles = SimpleNamespace(
+            files={5: SimpleNamespace(file=file, flags=flags, program=HOLDER)}
+        )
         device = f"{os.major(status.st_dev)}:{os.minor(status.st_dev)}"
         table = heirs.Heirs(handles, programs, lambda: device)
         with subprocess.Popen(
@@ -65,6 +72,9 @@ def test_a_session_with_the_only_handle_of_an_exclusive_lock_is_its_heir(
             child = int(daemon.stdout.readline())
             caller = daemon.pid if case == "the daemon calls" else child
             expected = HOLDER if is_heir else daemon.pid
-            assert table.program_of(daemon.pid, caller, 1) == expected
+            openers = {"another program": OTHER, "of the holder": HOLDER, "itself": daemon.pid}
+            for program in (program for words, program in openers.items() if words in case):
+                handles.files[6] = SimpleNamespace(file=file, flags=flags, program=program)
+            assert table.program_of(daemon.pid, caller, 1, 6 * ("locks" in case)) == expected
             programs.unlocked(HOLDER, record)
             assert table.program_of(daemon.pid, caller, 2) == expected
