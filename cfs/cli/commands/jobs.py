@@ -13,7 +13,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import typer
@@ -30,7 +30,7 @@ from cfs.cli.output.screen import Console
 from cfs.core.api import admin
 from cfs.core.api.admin import Job
 from cfs.core.api.methods import ROOT_ADMIN
-from cfs.core.errors import DeadlineExceeded, Malformed, Refused, Retryable
+from cfs.core.errors import CfsError, DeadlineExceeded, Malformed, Refused, Retryable
 from cfs.fs.display.escaping import one_line, quoted
 from cfs.fs.gateway.fuse.control_requests import ControlRequest
 from cfs.fs.node.configuration import ConfigurationError
@@ -38,7 +38,12 @@ from cfs.fs.node.quantity import optional_rate, parse_rate, rate_text
 from cfs.fs.root.runtime.jobs.progress import progress_text
 from cfs.net.clocks import format_duration
 
+if TYPE_CHECKING:
+    from cfs.fs.node.process import Process
+
 POLL_S = 0.5
+STALLED_S = 2.0
+"""How long a quota job may stand still before the command looks for silent clients."""
 WATCH_S = 1.0
 WIDTH = 140
 FINISHED = ("done", "failed", "cancelled")
@@ -331,6 +336,8 @@ async def _follow(directory: Path, number: int, show: Show) -> Job:
 
     process = Process(directory)
     request, warned = admin.JobGet(id=number), False
+    named: set[int] = set()
+    done, due_at = 0, trio.current_time() + STALLED_S
     async with trio.open_nursery() as nursery:
         await nursery.start(process.pool.run)
         while True:
@@ -349,10 +356,34 @@ async def _follow(directory: Path, number: int, show: Show) -> Job:
             show(job)
             if job.state in FINISHED or job.state == "paused":
                 break
+            is_due = trio.current_time() >= due_at
+            if job.kind == "quota" and job.done == done and is_due:
+                await _name_silent_writers(process, named)
+            if job.done != done or is_due:
+                done, due_at = job.done, trio.current_time() + STALLED_S
             await trio.sleep(POLL_S)
         await process.view.settle()
         nursery.cancel_scope.cancel()
     return job
+
+
+async def _name_silent_writers(process: Process, named: set[int]) -> None:
+    """Name, once each, the sessions whose unstored changes a quota job has to wait for."""
+    request = admin.SessionList()
+    try:
+        reply = await process.leader.call(ROOT_ADMIN, admin.pack(request), timeout_s=5.0)
+    except CfsError:  # an election, or a role that may not list sessions
+        return
+    for row in admin.unpack(request, reply).sessions:
+        if row.changing and row.session not in named:
+            named.add(row.session)
+            typer.echo(
+                f"! client {one_line(row.client)} has been silent for "
+                f"{format_duration(row.silent_s)} and may have unstored changes, so the job waits "
+                "for it until lock_grace_s has passed: if it will not return, run "
+                f"`cfs admin sessions --end {row.session}`",
+                err=True,
+            )
 
 
 class Bar:

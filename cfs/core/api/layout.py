@@ -20,6 +20,11 @@ class Layouts(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Whether to grant READ leases; an older leader always does."""
     all_xattrs: bool = False
     """As `Lookup.xattrs`, for each file."""
+    of_silent: bool = False
+    """Return only the inodes, of any type, that a silent client keeps for its grace period.
+
+    They come as they are stored, without leases or extents. It needs level 14.
+    """
 
 
 class LayoutsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

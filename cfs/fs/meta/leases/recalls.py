@@ -33,7 +33,7 @@ from cfs.core.errors import CfsError, DeadlineExceeded, Unavailable
 from cfs.core.kv import Reader
 from cfs.core.meta import commands, read, visibility
 from cfs.fs.kv.prefetch import if_cached, rehearse_each, restarting
-from cfs.fs.meta.leases.leases import LeaseTable, Session, grace_ends
+from cfs.fs.meta.leases.leases import TERM_MS, LeaseTable, Session, grace_ends
 from cfs.fs.meta.leases.revocations import Revocations
 from cfs.fs.meta.leases.turns import Turns
 from cfs.fs.meta.replicas.host import Group
@@ -232,6 +232,20 @@ class Recalls:
             async with open_tasks() as nursery:
                 for session, held in holders.items():
                     nursery.start_soon(self._recall_session, session, held, Lease.NONE, but)
+
+    def is_kept_in_silence(self, ino: int) -> bool:
+        """Return whether a read would wait for the grace period of a silent writer."""
+        state = self._group.state
+        if (writer := read.write_lease(state, ino)) is None or read.is_suspended(
+            state, writer, ino
+        ):
+            return False
+        entry = self._table.sessions.get(writer)
+        until = self.term_over_at if entry is None else entry.trusted_until()
+        if entry is not None:  # on a slow link, the renewals wait behind a large request
+            until = max(until, entry.peer.trickled_at + TERM_MS / 1000)
+        is_silent = trio.current_time() >= until
+        return is_silent and self._revocations.keeps_writes(state, writer, self.term_over_at)
 
     def running(self, session: int, ino: int) -> bool:
         """Return whether a client session's lease on the inode is being recalled."""

@@ -34,6 +34,8 @@ def layout(leader: ShardLeader, session: Session | None, request: meta.Layout) -
 
 def layouts(leader: ShardLeader, session: Session | None, request: Layouts) -> LayoutsReply:
     """Read the extents of many regular files, skipping missing ones and any that would block."""
+    if request.of_silent:
+        return _of_silent_writers(leader, request)
     budget = snapshot_view.LAYOUT_BYTES_MAX
     replies: list[meta.LayoutReply] = []
     values: list[bytes | None] = []
@@ -58,6 +60,24 @@ def layouts(leader: ShardLeader, session: Session | None, request: Layouts) -> L
         replies.append(_granted(leader, session, attr, extents, end, modes, few))
         values.append(value)
     return LayoutsReply(layouts=tuple(replies), xattrs=tuple(values) if request.xattr else None)
+
+
+def _of_silent_writers(leader: ShardLeader, request: Layouts) -> LayoutsReply:
+    budget = snapshot_view.LAYOUT_BYTES_MAX
+    replies: list[meta.LayoutReply] = []
+    values: list[bytes | None] = []
+    for ino in request.inos:
+        try:
+            if not leader.recalls.is_kept_in_silence(ino):
+                continue
+            attr, value = read.attr(leader.group.state, ino), _xattr(leader, ino, request.xattr)
+        except (FsError, Corrupt):
+            continue
+        if (budget := budget - len(value or b"")) < 0:
+            break
+        replies.append(_granted(leader, None, attr, (), 0, Lease.NONE))
+        values.append(value)
+    return LayoutsReply(layouts=tuple(replies), xattrs=tuple(values))
 
 
 def _xattr(leader: ShardLeader, ino: int, name: bytes) -> bytes | None:

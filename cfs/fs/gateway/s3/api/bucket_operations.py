@@ -209,7 +209,7 @@ class BucketOperations:
         encode = encoding_of(request)
         prefix, delimiter = request.key_in("prefix"), request.key_in("delimiter")
         limit = request.number("max-keys", KEYS_MAX, KEYS_MAX)
-        query = ListQuery(prefix, delimiter, after, limit, continued)
+        query = ListQuery(prefix, delimiter, after, limit, continued, prompt=True)
         page = await self._lister.page(bucket, query)
         common: list[tuple[str, Content]] = [
             ("Name", request.bucket),

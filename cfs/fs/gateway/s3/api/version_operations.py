@@ -56,7 +56,9 @@ class VersionOperations:
         after = request.query.get("version-id-marker", "")
         if after and not marker:
             raise S3Error("InvalidArgument", "version-id-marker needs a key-marker")
-        query = ListQuery(prefix, delimiter, marker, limit, continued=bool(marker), versions=True)
+        query = ListQuery(
+            prefix, delimiter, marker, limit, continued=bool(marker), versions=True, prompt=True
+        )
         results, more = await self._collect(bucket, query, after)
         page = results[:limit]
         elements: list[tuple[str, Content]] = [

@@ -86,12 +86,16 @@ class Lister:
             else:
                 items.append(item)
                 last = item.key
-        entries = await self._described(bucket, [item for item in items if item.is_current])
+        current = [item for item in items if item.is_current]
+        entries = await self._described(bucket, current, prompt=query.prompt)
         return Page(entries, common, more, tuple(item.key for item in items if item.has_history))
 
-    async def _described(self, bucket: Bucket, items: list[Item]) -> list[ListedObject]:
+    async def _described(
+        self, bucket: Bucket, items: list[Item], *, prompt: bool
+    ) -> list[ListedObject]:
         """Load the attributes and metadata of listed objects, omitting any deleted meanwhile."""
-        by_inode = await describe(self._files, [item.ino for item in items if item.ino], XATTR)
+        inos = [item.ino for item in items if item.ino]
+        by_inode = await describe(self._files, inos, XATTR, prompt=prompt)
         by_key = {
             item.key: (by_inode[item.ino].attr, decode_metadata(*by_inode[item.ino]))
             for item in items

@@ -23,6 +23,7 @@ from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError, suppress_errno
 from cfs.core.meta import access
+from cfs.fs.client.description import unless_silent
 from cfs.fs.gateway.s3.objects import folders, keys
 from cfs.fs.gateway.s3.objects.order import Order, Window
 from cfs.fs.gateway.s3.objects.routes import Area
@@ -55,6 +56,11 @@ class ListQuery(NamedTuple):
     """Whether the S3 listing continues an earlier page, which ended at the key `after`."""
     versions: bool = False
     """Whether an S3 listing includes keys with only noncurrent versions or delete markers."""
+    prompt: bool = False
+    """Whether a file or common prefix that a silent client is changing is listed as it is stored.
+
+    Otherwise the listing waits for the grace period.
+    """
 
 
 @dataclass(slots=True)
@@ -221,7 +227,18 @@ class Walk:
                 if is_entered or await self._has_key(attr):
                     cursor.subdirectories[name] = attr
 
-        await run_all(probe, list(cursor.subdirectories), at_once=AHEAD)
+        inos = zip(near, cursor.window.inos[cursor.at : cursor.at + len(near)], strict=True)
+        folded = {
+            ino: name
+            for name, ino in inos
+            if self._query.prompt
+            and name in cursor.subdirectories
+            and self._folds(cursor.base + name)
+        }
+        others = [name for name in cursor.subdirectories if name not in folded.values()]
+        await run_all(probe, others, at_once=AHEAD)
+        silent = await unless_silent(self._tree.files, folded, lambda ino: probe(folded[ino]))
+        cursor.subdirectories |= {folded[ino]: found.attr for ino, found in silent.items()}
 
     # --- cursors
 
