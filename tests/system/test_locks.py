@@ -283,3 +283,40 @@ def test_a_tmpfile_can_be_linked(pair):
     assert (pair[1] / "late").read_bytes() == b"unnamed"
     assert os.fstat(fd).st_nlink == 1
     os.close(fd)
+
+
+MAPPED_COUNTER = """
+import fcntl, mmap, sys, time
+lock_path, data_path, how, count, pause_s = sys.argv[1:]
+take = getattr(fcntl, how)
+with open(data_path, "r+b") as data, open(lock_path, "r+b") as lock:
+    mapping = mmap.mmap(data.fileno(), 8)
+    print()
+    for _ in range(int(count)):
+        take(lock, fcntl.LOCK_EX)
+        mapping[:] = (int.from_bytes(mapping, "big") + 1).to_bytes(8, "big")
+        take(lock, fcntl.LOCK_UN)
+        time.sleep(float(pause_s))
+    print()
+    time.sleep(600)
+"""
+
+
+@pytest.mark.parametrize("how", ["flock", "lockf"])
+@pytest.mark.parametrize("suffix", ["", ".lock"], ids=["same_file", "lock_file"])
+@pytest.mark.parametrize(("count", "pause_s"), [(3, 0.7), (300, 0.002)], ids=["slow", "busy"])
+def test_an_unlock_passes_on_the_changes_of_a_mapping(files, how, suffix, count, pause_s):
+    files[0].write_bytes(bytes(8))
+    open(f"{files[0]}{suffix}", "ab").close()
+    programs = [script(MAPPED_COUNTER, f"{p}{suffix}", p, how, count, pause_s) for p in files]
+    try:
+        for program in programs * 2:
+            assert program.stdout.readline()
+        for path in files:
+            with open(f"{path}{suffix}", "r+b") as lock:
+                getattr(fcntl, how)(lock, fcntl.LOCK_EX)
+                assert int.from_bytes(path.read_bytes(), "big") == 2 * count
+    finally:
+        for program in programs:
+            program.kill()
+            program.communicate()

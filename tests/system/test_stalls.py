@@ -7,6 +7,8 @@ import gzip
 import mmap
 import os
 import random
+import re
+import signal
 import sqlite3
 import subprocess
 import sys
@@ -270,15 +272,19 @@ for change in (lambda: os.write(data, b"stale"), lambda: os.mkdir("new")):
 
 
 @pytest.mark.acceptance
-def test_a_daemon_is_stopped_with_the_lock_that_it_took_before_setsid(cluster, other):
+@pytest.mark.parametrize("is_watched", [False, True], ids=["alone", "open_elsewhere"])
+def test_a_daemon_is_stopped_with_the_lock_that_it_took_before_setsid(cluster, other, is_watched):
     set_grace(cluster, 0)
-    here, there = cluster.mount / "daemon", other / "daemon"
+    here, there = cluster.mount / f"daemon{is_watched}", other / f"daemon{is_watched}"
     there.mkdir()
     for name in ("lock", "data"):
         (there / name).write_text("first")
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     command = [sys.executable, "-c", DAEMON]
-    with subprocess.Popen(command, cwd=here, start_new_session=True, **pipes) as daemon:
+    with (
+        (here / "lock").open() if is_watched else contextlib.nullcontext(),
+        subprocess.Popen(command, cwd=here, start_new_session=True, **pipes) as daemon,
+    ):
         daemon.stdout.readline()
         daemon.wait(120)
         with paused(cluster.pid("client")), (there / "lock").open() as lock:
@@ -289,6 +295,54 @@ def test_a_daemon_is_stopped_with_the_lock_that_it_took_before_setsid(cluster, o
     assert errors == [b"%d" % errno.EIO] * 2
     assert sorted(path.name for path in there.iterdir()) == ["bystander", "data", "lock"]
     assert (there / "data").read_text() == "first"
+
+
+RELEASED_PAGE = """
+import fcntl, mmap, os, signal, sys
+with open("data", "r+b") as data, open("lock", "r+b") as lock:
+    mapping = mmap.mmap(data.fileno(), 5)
+    for _ in range(20):  # the last locks are granted locally
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        mapping[:] = b"early"
+        fcntl.flock(lock, fcntl.LOCK_UN)
+    mapping.flush()
+    fcntl.flock(lock, fcntl.LOCK_EX)
+    mapping[:] = b"stale"
+    fcntl.flock(lock, fcntl.LOCK_UN)
+    os.kill(int(sys.argv[1]), int(sys.argv[2]))
+    print(flush=True)
+    input()
+    mapping.flush()
+"""
+
+
+@pytest.mark.acceptance
+@pytest.mark.parametrize("number", [signal.SIGSTOP, signal.SIGKILL], ids=["stall", "kill"])
+def test_a_page_from_under_a_released_lock_does_not_overwrite_the_next_holder(
+    cluster, other, number
+):
+    set_grace(cluster, 0 if number == signal.SIGSTOP else 45)
+    here, there = cluster.mount / f"page{number}", other / f"page{number}"
+    there.mkdir()
+    for name in ("lock", "data"):
+        (there / name).write_text("first")
+    daemon = cluster.pid("client")
+    command = [sys.executable, "-c", RELEASED_PAGE, str(daemon), str(int(number))]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=here, start_new_session=True, **pipes) as job:
+        try:
+            job.stdout.readline()
+            with (there / "lock").open() as lock, (there / "data").open("r+b", 0) as data:
+                fcntl.flock(lock, fcntl.LOCK_EX)
+                seen = os.pread(data.fileno(), 5, 0)
+                data.write(b"later")
+                os.fsync(data.fileno())
+        finally:
+            if number == signal.SIGSTOP:
+                os.kill(daemon, signal.SIGCONT)
+        errors = job.communicate(b"\n", timeout=120)[1]
+    assert (there / "data").read_bytes() == (here / "data").read_bytes() == b"later"
+    assert seen == b"stale" or (number == signal.SIGSTOP and b"Input/output error" in errors)
 
 
 @pytest.mark.acceptance
@@ -332,3 +386,22 @@ def test_a_mount_that_sees_no_locks_stops_sqlite_after_a_loss(cluster, other, tm
                     database.executescript("insert into t values ('later')")
         with contextlib.closing(sqlite3.connect(mount / "blind.db")) as database:
             assert database.execute("select * from t").fetchall() == [("old",)]
+
+
+@pytest.mark.acceptance
+def test_quota_set_names_the_silent_mount_for_which_it_waits(cluster, other):
+    set_grace(cluster, 600)
+    for name in ("limited", "elsewhere"):
+        (other / name).mkdir()
+    admin = ("--dir", cluster.state / "admin")
+    command = [sys.executable, "-m", "cfs.cli.main", "quota", "set", other / "limited"]
+    command += ["--bytes", "1M", *admin]
+    (cluster.mount / "elsewhere/log").write_bytes(b"unsynced")
+    with (
+        paused(cluster.pid("client")),
+        subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as setting,
+    ):
+        remedy = re.search("`cfs (admin sessions --end .*)`", setting.stderr.readline())
+        cfs(*remedy[1].split(), *admin)
+        assert setting.wait(120) == 0
+    cfs("quota", "remove", other / "limited", *admin)

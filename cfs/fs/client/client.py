@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import errno
 import functools
-import math
 from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import islice
 from typing import Any
@@ -561,7 +560,7 @@ class Client:
                 else:
                     closed.append(ino)
                 if self.locks.has_state(ino):
-                    nursery.start_soon(self.locks.settle, ino, math.inf)
+                    nursery.start_soon(self.locks.give_up_lease, ino)
             await self.kernel.let_go(closed)
 
     def _invalidate_kernel(self, ino: int) -> None:

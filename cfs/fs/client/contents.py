@@ -375,6 +375,7 @@ class Contents:
         client, handle = self.client, self.handles.handle(fh)
         file, inode = handle.file, handle.file.inode
         handle.ledger.check_write(fh, is_write_back=True)
+        client.locks.pages.check(file.ino)
         mappers = self.handles.mappers(file.ino)
         for program in (handle.program, *mappers):
             client.programs.check(program)
@@ -422,6 +423,8 @@ class Contents:
             continues = self.client.ownership.split_appends.is_open(handle.file.ino)
             await self.client.pacer.wait_write(is_mapped=placed, continues=continues)
         while (count := self._buffer(handle, at, data, placed=placed)) is None:
+            if placed:
+                await self.client.locks.learn_of_lost_blankets(self.client.deadline())
             for program in self.handles.mappers(handle.file.ino) if placed else ():
                 await self.client.session.confirm(program, self.client.deadline())
             await self.prepare_write(handle, at, len(data))
@@ -492,7 +495,10 @@ class Contents:
             return 0
         may_change = self.client.session.may_change
         mappers = self.handles.mappers(file.ino) if placed else ()
-        is_allowed = may_change(handle.program) and (not mappers or all(map(may_change, mappers)))
+        is_allowed = may_change(handle.program) and (
+            not placed
+            or (self.client.locks.admits_pages(file.ino) and all(map(may_change, mappers)))
+        )
         if not (is_allowed and self.may_write(file, at, count)):
             return None
         # No await from here on, so the write happens under the lease just checked.

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 
 import msgspec
 
@@ -218,6 +218,10 @@ class Handles:
         """Return whether a file has a handle that suits a shared, writable mapping."""
         return ino in self._writing and any(h.may_be_mapped for h in self._writing[ino].values())
 
+    def mappable(self) -> Iterator[Handle]:
+        """Yield the handles that suit a shared, writable mapping."""
+        return (h for own in self._writing.values() for h in own.values() if h.may_be_mapped)
+
     def mappers(self, ino: int) -> Collection[Program]:
         """Return the programs that may have changed a file's pages, and have or had locks.
 
@@ -231,7 +235,7 @@ class Handles:
 
     def mapped_by(self, program: int) -> set[int]:
         """Return the files that a program may have mapped for writing."""
-        return {h.file.ino for h in self.files.values() if h.program == program and h.may_be_mapped}
+        return {handle.file.ino for handle in self.mappable() if handle.program == program}
 
     def is_written(self, ino: int) -> bool:
         """Return whether a file is open for writing on this client."""

@@ -42,6 +42,7 @@ from cfs.fs.client.databases import connected_processes
 from cfs.fs.client.handles import Handles
 from cfs.fs.client.inodes.owner_locks import Owner, OwnerLocks
 from cfs.fs.client.leases.lock_table import names_no_program, restoring
+from cfs.fs.client.leases.locked_pages import unlockers_of
 from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.fs.client.programs import Cause
 from cfs.net.log import LOG
@@ -496,7 +497,11 @@ class Locking:
             return
         kinds = {r.kind for r in record.ranges if r.start <= wanted.end and wanted.start <= r.end}
         if kinds - {wanted.kind} and (flock or wanted.kind != LockKind.WRITE):
-            await self.client.ordering.before_unlock(ino, (record.program,), deadline)
+            unlockers = unlockers_of(record) if LockKind.WRITE in kinds else ()
+            mapped = await table.pages.collect(ino, unlockers)
+            await self.client.ordering.before_unlock(
+                ino, (record.program,), deadline, mapped=mapped
+            )
 
     async def _unlock(self, ino: int, owner: int, start: int, end: int, *, flock: bool) -> None:
         """Unlock a range; once queued, the unlock proceeds even if the caller is cancelled."""

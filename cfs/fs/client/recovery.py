@@ -188,7 +188,7 @@ async def settle(client: Client, locks: Locking) -> None:
         await client.session.mutate(shard, meta.Release(inos=()), deadline=deadline)
 
     async def restore_locks(ino: int) -> None:
-        await client.locks.settle(ino, deadline)
+        await client.locks.restore(ino, deadline)
         await locks.drop_orphaned(ino)
 
     log = client.session.queue_log

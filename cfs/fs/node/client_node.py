@@ -323,6 +323,8 @@ async def _enter(
         files.take_over(handed)
     claim = Claim(files.client, exclusive=exclusive)
     if handed is not None and handed.unstored is not None:
+        if next(files.handles.mappable(), None) is not None:
+            files.client.locks.keep_inherited()
         await files.recover()
     if files.client.root != ROOT_INO:
         return  # an exclusive mount reaches only the default volume

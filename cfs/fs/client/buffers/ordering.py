@@ -3,7 +3,7 @@
 * A removal or a rename follows the data of all files that were closed before it. `gzip` and `mv`
   remove the original after closing the copy, and a job removes its lock file after its work.
 * The release of a lock to other machines follows those files too, the locked file, the files that
-  the lock's program has written, and all queued operations.
+  the lock's program has written or mapped, and all queued operations.
 
 A small file's commit is queued ahead of a removal in the same shard, so it costs no round trip.
 
@@ -115,20 +115,27 @@ class Ordering:
     # --- locks
 
     async def before_unlock(
-        self, ino: int, holders: Collection[Program], deadline: float, *, for_recall: bool = False
+        self,
+        ino: int,
+        holders: Collection[Program],
+        deadline: float,
+        *,
+        for_recall: bool = False,
+        mapped: Collection[int] = (),
     ) -> None:
         """Wait until all that `holders` may have changed under a lock on `ino` is stored or lost.
 
         Data that is left to a recall may afterwards be stored only under its present lease.
-        `for_recall` is as in `Writeback.flush`. Raises DeadlineExceeded.
+        `for_recall` is as in `Writeback.flush`. `mapped` are the files whose pages have been
+        collected for this unlock (`locked_pages`). Raises DeadlineExceeded.
         """
         began = trio.current_time()
 
         async def store(file: File) -> None:
-            is_own = _may_be_under(file, ino, holders)
+            is_own = _may_be_under(file, ino, holders) or file.ino in mapped
             await self._store(file, began, deadline, is_own=is_own, for_recall=for_recall)
 
-        files = self._under_lock(ino, holders)
+        files = self._under_lock(ino, holders, mapped)
         left = [f for f in files if f.ino == ino and not f.suspect and self._is_contended(ino)]
         await self._writeback.flush_each(store, [file for file in files if file not in left])
         if self._queue.length:
@@ -167,9 +174,14 @@ class Ordering:
         shared = self._turns.shared.get(ino)
         return shared is not None and trio.current_time() < shared.wanted_at + CONTENDED_S
 
-    def _under_lock(self, ino: int, holders: Collection[Program]) -> list[File]:
-        unclean = self._ownership.unclean
-        return [f for f in unclean if f in self._closed or _may_be_under(f, ino, holders)]
+    def _under_lock(
+        self, ino: int, holders: Collection[Program], mapped: Collection[int] = ()
+    ) -> list[File]:
+        return [
+            file
+            for file in self._ownership.unclean
+            if file in self._closed or _may_be_under(file, ino, holders) or file.ino in mapped
+        ]
 
     async def _store(
         self,

@@ -22,4 +22,5 @@ queue_journal     makes queued operations durable at fsync, without a commit
 in_flight         hides cached state that in-flight mutations may have changed
 lock_table        application locks, and local locking
 locked_changes    fails the queued operations whose released lock has passed to another client
+locked_pages      keeps the changes of shared mappings ahead of an unlock
 """

@@ -12,7 +12,8 @@ the lease is released and before any lock request for the file goes to the shard
 From level 6, the shard may revoke the lease of a stalled client without ending its session. Local
 locking therefore needs a *blanket lock* in the shard, which keeps other clients out until the real
 locks are reported behind it. It blocks more than they would, so it is given up as soon as the
-file's locks stop changing, and the changes made under them are stored.
+file's locks stop changing, and the changes made under them are stored. Those of a mapping may need
+another lease first, for which a recall must not wait. The blanket lock then outlasts the lease.
 
 From level 7, clients that compete for write locks on a file take turns (`turns`), and each grants
 the locks of its turn locally. A blocking request gets its turn from the shard's wait queue: once it
@@ -46,6 +47,7 @@ from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.inodes.owner_locks import Owner, OwnerLocks
 from cfs.fs.client.leases.backoff import in_backoff, start_backoff
 from cfs.fs.client.leases.locked_changes import LockedChanges
+from cfs.fs.client.leases.locked_pages import ANYONE, LockedPages, Unlocker, unlockers_of
 from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.programs import Program, Programs
@@ -75,7 +77,7 @@ HOLDERS_MAX = 256
 class _Blanket:
     """A file's blanket lock, from the moment it is requested."""
 
-    __slots__ = ("holders", "requests", "used", "writers")
+    __slots__ = ("holders", "is_ending", "requests", "unlockers", "used", "writers")
 
     def __init__(self, requests: list[PendingOp]) -> None:
         self.requests = requests
@@ -84,6 +86,10 @@ class _Blanket:
         """The programs that have changed locks under it, whose changes must be stored first."""
         self.writers: set[Program] = set()
         """Those of them that have held a write lock."""
+        self.unlockers: set[Unlocker] = set()
+        """The processes that have given one up, and may have left dirty pages."""
+        self.is_ending = False
+        """Whether it only waits for those pages, so that no lock may be granted under it."""
 
     @property
     def granted(self) -> bool:
@@ -107,6 +113,7 @@ class LockTable:
     ) -> None:
         self._tell_fates = tell_fates
         self.changes = LockedChanges(session)
+        self.pages = LockedPages()
         self._ordering = ordering
         self._programs = programs
         self.expiries: Counter[int] = Counter()
@@ -210,7 +217,9 @@ class LockTable:
         if file.local_locks_epoch != file.inode.epoch:
             return False
         blanket = self._blankets.get(file.ino)
-        return self._session.level() < levels.STALLS if blanket is None else blanket.granted
+        if blanket is None:
+            return self._session.level() < levels.STALLS
+        return blanket.granted and not blanket.is_ending
 
     def _note_use(self, ino: int, record: OwnerLocks) -> None:
         if (blanket := self._blankets.get(ino)) is not None:
@@ -222,6 +231,12 @@ class LockTable:
             if record.is_exclusive:
                 blanket.writers.add(record.program)
         self._session.turns.changed(ino)
+
+    def _note_release(self, ino: int, record: OwnerLocks) -> None:
+        if self.pages.mappings is not None and (blanket := self._blankets.get(ino)) is not None:
+            blanket.unlockers |= unlockers_of(record)
+            if len(blanket.unlockers) > HOLDERS_MAX:
+                blanket.unlockers = {ANYONE}
 
     def blocker(self, ino: int, key: Owner, start: int, end: int, kind: int) -> Range | None:
         """Return a conflicting lock held by another local owner, if any."""
@@ -246,9 +261,11 @@ class LockTable:
         if len(after) > RANGES_MAX or (not record.ranges and range_count >= FILE_RANGES_MAX):
             self.tidy(ino, key, record)
             raise FsError(errno.ENOLCK, f"too many ranges of inode {ino} are locked")
-        record.ranges = after
         if wanted.kind == LockKind.WRITE:
             self._session.turns.write_locking(ino)
+        elif record.ranges:
+            self._note_release(ino, record)
+        record.ranges = after
         self._note_use(ino, record)
         return record
 
@@ -257,6 +274,7 @@ class LockTable:
         record = self.of(ino).get(key)
         if record is not None:
             self._note_use(ino, record)
+            self._note_release(ino, record)
             record.ranges = set_range(record.ranges, start, end, _NONE, 0)
             if not record.ranges:
                 self._ordering.hasten(ino, record.program)
@@ -317,6 +335,41 @@ class LockTable:
             await self.handed_back(ino)
             return
         raise DeadlineExceeded(f"inode {ino}: timed out reporting its locks")
+
+    async def restore(self, ino: int, deadline: float) -> None:
+        """Do as `settle` after a kill, but spare the blanket locks of `keep_inherited`."""
+        blanket = self._blankets.get(ino)
+        if blanket is None or not blanket.is_ending:
+            await self.settle(ino, deadline)
+        elif waiting := self.report(ino, self._session.data_lane_of(shard_of(Ino(ino)))):
+            self.handing_back(ino, waiting[-1])
+
+    def keep_inherited(self) -> None:
+        """Keep a killed daemon's blanket locks until `end_inherited`, for the pages under them."""
+        for blanket in self._blankets.values():
+            blanket.is_ending, blanket.unlockers = True, {ANYONE}
+
+    def end_inherited(self) -> None:
+        """End the blanket locks of a killed daemon, now that pages can be collected."""
+        for ino, blanket in self._blankets.items():
+            if blanket.is_ending and not blanket.requests:
+                try_start(self._nursery, self._end_now, ino, blanket)
+
+    async def give_up_lease(self, ino: int) -> None:
+        """Do as `settle`, but let a blanket lock end later if it must wait for dirty pages."""
+        blanket = self._blankets.get(ino)
+        if blanket is None or not (
+            blanket.is_ending or await self.pages.find(ino, blanket.unlockers)
+        ):
+            await self.settle(ino, math.inf)
+        elif not blanket.is_ending:
+            blanket.is_ending = True
+            try_start(self._nursery, self._end_now, ino, blanket)
+
+    async def find_pages(self) -> set[int]:
+        """Return the files whose dirty pages the caller must collect before `settle_all`."""
+        blankets = list(self._blankets.items())
+        return {i for ino, one in blankets for i in await self.pages.find(ino, one.unlockers)}
 
     async def settle_all(self, deadline: float) -> None:
         """Report all local locks to the metadata shards and wait for the replies."""
@@ -413,7 +466,8 @@ class LockTable:
                     return
         except CfsError as error:
             LOG.debug("locks_not_claimed", ino=ino, error=str(error))
-        self._hand_back(ino)
+        if (blanket := self._blankets.get(ino)) is None or not blanket.holders:
+            self._hand_back(ino)  # otherwise `_end_when_idle` stores their changes first
         if (shared := self._session.turns.of_locks(ino)) is not None:
             shared.pause()
         else:
@@ -463,7 +517,7 @@ class LockTable:
             try_start(self._nursery, self._end_when_idle, ino, blanket)
         with trio.move_on_at(deadline):
             await blanket.requests[-1].done.wait()
-        return self._blankets.get(ino) is blanket and blanket.granted
+        return self._blankets.get(ino) is blanket and blanket.granted and not blanket.is_ending
 
     async def _end_when_idle(self, ino: int, blanket: _Blanket) -> None:
         await blanket.requests[-1].done.wait()
@@ -471,19 +525,33 @@ class LockTable:
             blanket.used = False
             await trio.sleep(BLANKET_IDLE_S)
             if not blanket.used and blanket.holders and self._blankets.get(ino) is blanket:
-                try:
-                    await self._ordering.before_unlock(ino, blanket.holders, math.inf)
-                except CfsError as error:  # the cluster is full
-                    LOG.warning("unlock_failed", ino=ino, error=str(error))
-                    blanket.used = True
+                is_stored = await self._store_changes(ino, blanket)
+                blanket.used |= not is_stored
         if self._blankets.get(ino) is blanket:
             self._hand_back(ino)
+
+    async def _end_now(self, ino: int, blanket: _Blanket) -> None:
+        while not await self._store_changes(ino, blanket):  # noqa: ASYNC110 - a retry
+            await trio.sleep(BLANKET_IDLE_S)
+        if self._blankets.get(ino) is blanket:
+            self._hand_back(ino)
+
+    async def _store_changes(self, ino: int, blanket: _Blanket) -> bool:
+        """Store the changes that were made under a blanket lock; False if the cluster is full."""
+        mapped = await self.pages.collect(ino, set(blanket.unlockers))
+        try:
+            await self._ordering.before_unlock(ino, blanket.holders, math.inf, mapped=mapped)
+        except CfsError as error:
+            LOG.warning("unlock_failed", ino=ino, error=str(error))
+            return False
+        return True
 
     def _candidate(self, ino: int) -> File | None:
         file = self._inodes.file(ino)
         if file is None or not file.opens or not self._limits.delegate:
             return None
-        if self._may_grant(file) or file.inode.recall is not None:
+        is_ending = ino in self._blankets and self._blankets[ino].is_ending
+        if self._may_grant(file) or file.inode.recall is not None or is_ending:
             return None
         shared = self._session.turns.of_locks(ino)
         if in_backoff(file.inode) if shared is None else shared.is_paused:
@@ -513,6 +581,19 @@ class LockTable:
         for program in fate.writers:
             await self._session.learn_of_losses(program, deadline)
         await self.reach_shards(fate, deadline)
+
+    def admits_pages(self, ino: int) -> bool:
+        """Return False if a file's pages must wait for `learn_of_lost_blankets`. Raises EIO."""
+        self.pages.check(ino)
+        return all(map(self._session.trusted, self._unlocked_shards()))
+
+    async def learn_of_lost_blankets(self, deadline: float) -> None:
+        """Reach each shard with a blanket lock that may protect pages. Raises DeadlineExceeded."""
+        for shard in sorted(self._unlocked_shards()):
+            await self._session.ensure(shard, deadline)
+
+    def _unlocked_shards(self) -> set[int]:
+        return {shard_of(Ino(ino)) for ino, blanket in self._blankets.items() if blanket.unlockers}
 
     def _shards_of(self, fate: Fate) -> list[int]:
         blanketed = (
@@ -544,6 +625,7 @@ class LockTable:
         if blanket is not None and blanket.granted:
             unclean = self._ownership.unclean
             has_data = any(file.fate.is_under(ino, blanket.writers) for file in unclean)
+            has_data = has_data or blanket.is_ending or self.pages.may_exist(blanket.unlockers)
             if not has_data and not self._ordering.has_queued(blanket.writers):
                 self._hand_back(ino)  # otherwise `_end_when_idle` stores those changes first
         elif any(record.reported != record.ranges for record in self.of(ino).values()):
@@ -566,6 +648,7 @@ class LockTable:
 
         self._tell_fates(tell)
         self.changes.locks_lost(ino, writers)
+        self.pages.forfeit(ino, blanket.unlockers if blanket is not None else (), self._nursery)
         if any(record.ranges for record in owned.values()):
             LOG.error("locks_lost", ino=ino)
             self._ownership.losses.note_locks(ino)

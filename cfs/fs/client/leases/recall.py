@@ -15,8 +15,6 @@ only the data lane and the file's flush lock.
 
 from __future__ import annotations
 
-import math
-
 import trio
 
 from cfs.core.api import meta
@@ -119,7 +117,7 @@ class Recalls:
             await self._flush(file)
             async with file.flush_lock:
                 pass  # wait for a setattr that is visible locally but not yet to other clients
-        await client.locks.settle(ino, math.inf)  # the leader limits the recall
+        await client.locks.give_up_lease(ino)  # the leader limits the recall
 
     async def _pin(self, ino: int) -> None:
         """Register a file as open with its shard, since its lease will no longer keep it alive."""

@@ -12,6 +12,7 @@ invalidate     invalidates the kernel's attribute and page caches
 known_inodes   tracks the inodes and pages that the kernel has cached
 loss_queries   what `cfs status` and `cfs explain` read about a mount's losses
 loss_reports   answers them with paths and programs
+mappings       finds the files that may have been changed through a mapping under a lock
 mount_table    parses /proc/self/mountinfo and resolves mount point paths
 control_requests  the requests that `cfs` commands send to a mount
 control_service   executes those requests within their caller's view of the mount

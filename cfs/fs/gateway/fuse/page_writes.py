@@ -207,7 +207,7 @@ class PageWrites:
             for left in reversed(range(HOLES_MAX)):
                 start = await self._find(fh, start, os.SEEK_HOLE, start)
                 stop = await self._find(fh, start, os.SEEK_DATA, SIZE_MAX) if left else SIZE_MAX
-                await self._collect_range(ino, start, stop)
+                await self.collect_range(ino, start, stop)
                 if (start := stop) == SIZE_MAX:
                     break
 
@@ -226,7 +226,7 @@ class PageWrites:
             if start == checked or (whence == os.SEEK_DATA and start > offset):
                 break
             checked, stop = start, await self._find(fh, start, os.SEEK_DATA, SIZE_MAX)
-            await self._collect_range(ino, start, stop)
+            await self.collect_range(ino, start, stop)
             if stop == SIZE_MAX:
                 break
         return await self._files.lseek(fh, offset, whence)
@@ -236,7 +236,8 @@ class PageWrites:
             return await self._files.lseek(fh, start, whence)
         return default
 
-    async def _collect_range(self, ino: int, start: int, stop: int) -> None:
+    async def collect_range(self, ino: int, start: int, stop: int) -> None:
+        """Return when the client has the pages of a range that were changed before this call."""
         if start >= stop:
             return
         before = self._requests

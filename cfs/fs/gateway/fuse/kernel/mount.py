@@ -15,6 +15,7 @@ import trio
 
 from cfs.core.errors import Refused
 from cfs.core.ids import ROOT_INO
+from cfs.core.meta.files import SIZE_MAX
 from cfs.fs.client.files import Files
 from cfs.fs.client.handover import ClientState
 from cfs.fs.data.fetcher import Fetcher
@@ -273,7 +274,11 @@ class MountTransfer:
                 "the new daemon's version cannot serve a mount that allows id mappings; "
                 "unmount and mount again"
             )
-        await self._session.settle(deadline, operations.replies.invalidator.busy_inodes)
+        invalidator = operations.replies.invalidator
+        await self._session.settle(deadline, invalidator.busy_inodes)
+        if mapped := await self._files.client.locks.find_pages():  # the blanket locks end below
+            drops = [invalidator.drop_range(ino, 0, SIZE_MAX).done for ino in mapped]
+            await self._session.settle(deadline, invalidator.busy_inodes, drops)
         unanswered = self._session.unanswered
         if unanswered and not successor.takes_requests and not operations.flags & Init.HAS_RESEND:
             raise Refused(

@@ -32,6 +32,7 @@ from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult, PendingRe
 from cfs.fs.gateway.fuse.kernel.revalidation import with_revalidation
 from cfs.fs.gateway.fuse.kernel.spans import Spans
 from cfs.fs.gateway.fuse.known_inodes import Inodes
+from cfs.fs.gateway.fuse.mappings import Mappings
 from cfs.net.tasks import open_tasks, try_start
 
 AFTER_LOOKUP = (
@@ -100,6 +101,9 @@ class Operations:
         replies.inodes.writes_back = bool(flags & Init.WRITEBACK_CACHE)
         if not replies.inodes.writes_back:
             replies.files.expect_mapped_pages(are_resent=bool(flags & Init.HAS_RESEND))
+            replies.files.client.locks.pages.mappings = Mappings(
+                replies.files.handles, replies.page_writes
+            )
         contents.open_flags = ~os.O_APPEND if replies.inodes.writes_back else -1
         # with cached entries, the kernel would let a squashed root traverse any directory
         replies.entries.enabled = bool(
@@ -204,6 +208,7 @@ class Operations:
         replies.control.device = device_of(mountpoint)
         for ino in replies.inodes.tainted & replies.files.open_inodes():
             replies.invalidator.taint(ino)  # inherited pages, which a mapping may be using
+        replies.files.client.locks.end_inherited()
         async with open_tasks() as nursery:
             nursery.start_soon(replies.prefetcher.run)
             nursery.start_soon(InodeLimit(replies.inodes, mountpoint, prune).run)

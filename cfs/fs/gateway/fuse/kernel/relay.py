@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 import trio
 
@@ -46,14 +46,21 @@ class Relay(Session):
         self._resume()
         return await super().serve(nursery)
 
-    async def settle(self, deadline: float, invalidating: Callable[[], set[int]]) -> None:
+    async def settle(
+        self,
+        deadline: float,
+        invalidating: Callable[[], set[int]],
+        events: Collection[trio.Event] = (),
+    ) -> None:
         """Wait for the in-flight requests of a paused session, then suspend the lock waits.
 
-        `invalidating` returns the inodes that have a notification in flight. Raises
-        DeadlineExceeded, after which `serve` resumes all requests.
+        `invalidating` returns the inodes that have a notification in flight. The `events` are
+        awaited like requests. Raises DeadlineExceeded, after which `serve` resumes all requests.
         """
         began, stall_s = trio.current_time(), STALL_S
-        while any(r.opcode != Opcode.SETLKW for r, _ in self._waiting.values()):
+        while not all(event.is_set() for event in events) or any(
+            request.opcode != Opcode.SETLKW for request, _ in self._waiting.values()
+        ):
             if trio.current_time() >= deadline:
                 raise DeadlineExceeded(f"{len(self._waiting)} requests wait for the cluster")
             if nodes := invalidating() | self._retrieved.keys():
