@@ -810,6 +810,15 @@ def condemned_accepted() -> None:
 
 
 @bug(
+    "a whole file is stored although its early upload was collected",
+    script="directed.an_early_upload_stalls_until_it_is_collected",
+    finds="data is not stored",
+)
+def collected_upload_accepted() -> None:
+    collection.check_segments = lambda *_a: None
+
+
+@bug(
     "leases are timed by wall clocks",
     script="directed.a_deposed_leader_resumes",
     finds="a deposed leader reads",

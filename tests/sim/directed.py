@@ -458,6 +458,48 @@ async def a_commit_arrives_before_the_deletion(scene: Scene) -> None:
     await _commit_during_collection(scene, "_delete")
 
 
+async def an_early_upload_stalls_until_it_is_collected(scene: Scene) -> None:
+    """Its first segments look like orphans. The file must be whole, and so must a joined one."""
+    set_in_all_versions(COLLECTOR, GRACE_S=0.0)
+    set_in_all_versions("cfs.fs.client.early_upload", START_BYTES=1 << 20)
+    mount, collector = await scene.mount(), scene.cluster.root_server().storage.collector
+    data, first = random.Random(0).randbytes(3 << 20), 2 << 20
+    whole = Mount(mount.machine, mount.files)
+    whole.files = mount.files.whole_files
+    (committer,) = scene.cluster.storages()[0].node.service.committers()
+
+    def segments() -> list[bytes]:
+        return [segment for segment, *_ in committer.disk.index.after(b"", 0)]
+
+    async def store(name: bytes, contents: Any) -> Any:
+        ino = await whole.new_number(ROOT_INO)
+        op = meta.Store(parent=ROOT_INO, name=name, ino=ino, mode=0o644, uid=0, gid=0)
+        return await whole.store(op, contents)
+
+    async def send() -> None:
+        with inside(mount.machine):
+            async with whole.files.uploading(upload):
+                await whole.files.received(upload, first)
+                await resumed.wait()
+                await whole.files.received(upload, len(data) - first)
+
+    new, resumed = meta.Create(parent=ROOT_INO, name=b"", mode=0, uid=0, gid=0), trio.Event()
+    upload = await whole.begin(len(data), new)
+    upload.data[:] = data
+    sending = scene.begin(send())
+    await until(lambda: upload.offset)
+    collector.free(segments())
+    collector.wake()
+    await until(lambda: not segments())
+    resumed.set()
+    assert await sending.outcome() == "ok"
+    part = await store(b"part", upload)
+    await store(b"joined", await whole.join([part, part], None))
+    await trio.sleep(SETTLE_S)
+    scene.check_fragments()
+    assert await (await scene.mount()).read_file("/joined") == 2 * data
+
+
 async def most_of_a_segment_is_overwritten(scene: Scene) -> None:
     """The rest must move to a smaller segment, and stay readable."""
     set_in_all_versions(COLLECTOR, GRACE_S=0.0, PERIOD_S=1.0)
