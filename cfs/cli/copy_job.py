@@ -7,6 +7,8 @@ in the cluster, and the command only watches it.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -35,8 +37,12 @@ def run_copy_job(
     rate: str,
     as_json: bool,
     detach: bool,
+    check: Callable[[Path, int], None] = lambda _path, _descriptor: None,
 ) -> None:
-    """Start a tree copy job, or attach to the running one, and follow it. Raises Refused."""
+    """Start a tree copy job, or attach to the running one, and follow it. Raises Refused.
+
+    `check` gets the directory that is opened for the job, which is the target or its parent.
+    """
     name = b"" if target.path == target.root else os.fsencode(target.path.name)
     directory = target.path.parent if name else target.path
     if not os.access(directory, os.R_OK) and target.path.is_dir():
@@ -51,6 +57,7 @@ def run_copy_job(
         rate=optional_rate(rate),
     )
     with open_control(directory) as mount:
+        check(directory, mount.descriptor)
         mount.flush()
         number = mount.call(request)["id"]
         if not detach:

@@ -26,11 +26,11 @@ class MountControl:
 
     def __init__(self, directory: Path, descriptor: int) -> None:
         self.directory = directory
-        self._descriptor = descriptor
+        self.descriptor = descriptor
 
     def flush(self) -> None:
         """Start the write-back of the kernel's dirty pages; the daemon waits for its end."""
-        ctypes.CDLL(None).syncfs(self._descriptor)
+        ctypes.CDLL(None).syncfs(self.descriptor)
 
     def sync(self) -> None:
         """Make all changes on the mount durable. Raises Refused, OSError."""
@@ -38,7 +38,7 @@ class MountControl:
 
         self.flush()
         try:
-            fcntl.ioctl(self._descriptor, SYNC)
+            fcntl.ioctl(self.descriptor, SYNC)
         except OSError as error:
             if error.errno != errno.ENOTTY:
                 raise
@@ -57,13 +57,13 @@ class MountControl:
         buffer = bytearray(pack(body))
         try:
             try:
-                fcntl.ioctl(self._descriptor, ORDER, buffer)
+                fcntl.ioctl(self.descriptor, ORDER, buffer)
                 encoded = unpack(bytes(buffer))
             except OSError as error:
                 if error.errno != errno.ENOTTY:
                     raise
-                os.setxattr(self._descriptor, ATTRIBUTE, body)
-                encoded = os.getxattr(self._descriptor, ATTRIBUTE)
+                os.setxattr(self.descriptor, ATTRIBUTE, body)
+                encoded = os.getxattr(self.descriptor, ATTRIBUTE)
         except OSError as error:
             if error.errno in {errno.EOPNOTSUPP, errno.ENODATA}:
                 raise Refused(

@@ -154,6 +154,28 @@ def test_private_files_are_not_put_into_a_strangers_directory_or_through_a_link(
     assert "/shared/private/secret" in trashed_paths(top)
 
 
+def test_a_snapshot_restore_fills_no_directory_of_a_stranger(cluster, mount):
+    top = mount / "scratch"
+    secret = top / "private" / "inner" / "secret"
+    secret.parent.mkdir(parents=True)
+    secret.write_text("secret")
+    (top / "private").chmod(0o700)
+    take(cluster, "strangers", top)
+    secret.unlink()
+    (top / "private").chmod(0o755)
+    cfs("snapshot", "restore", "strangers", secret)  # its owner has opened the same directory
+    shutil.rmtree(top / "private")
+    secret.parent.mkdir(parents=True)
+    os.chown(top / "private", EVE, EVE)
+    for path in (secret, secret.parent, top):
+        done = cfs("snapshot", "restore", "strangers", path, check=False)
+        assert (done.returncode, "private has replaced" in done.stderr) == (1, True), done.stderr
+        assert not secret.exists()
+    (top / "private").rename(mount / "strangers")
+    cfs("snapshot", "restore", "strangers", top)
+    assert secret.read_text() == "secret"
+
+
 def test_a_symbolic_link_cannot_pose_as_the_note_of_a_hard_link(mount):
     (mount / "victim").write_text("secret")
     target = f"cfs-removed-link/{(mount / 'victim').stat().st_ino:x}/1/0/forged"

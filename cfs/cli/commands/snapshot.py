@@ -11,6 +11,7 @@ import os
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -25,7 +26,7 @@ from cfs.cli.copy_job import Rate, run_copy_job
 from cfs.cli.mounted import SNAPSHOTS, directory_of, in_snapshot, is_mounted, locate, related
 from cfs.cli.output.report import Events, Json, report
 from cfs.cli.output.screen import Console
-from cfs.cli.recreated import recreate_parents
+from cfs.cli.recreated import check_parents, recreate_parents
 from cfs.cli.trees import Change, differences
 from cfs.core.api import admin
 from cfs.core.api.methods import ROOT_SNAPSHOTS
@@ -239,6 +240,7 @@ def restore(
         rate=rate,
         as_json=as_json,
         detach=detach,
+        check=partial(check_parents, place, source, name),
     )
 
 

@@ -21,8 +21,8 @@ import stat
 from itertools import combinations_with_replacement
 from typing import Protocol
 
-from cfs.core.api.meta import Caller, Create, MakeOrphan, RemoveXattr, SetAttr, SetXattr
-from cfs.core.errors import FsError
+from cfs.core.api.meta import Attr, Caller, Create, MakeOrphan, RemoveXattr, SetAttr, SetXattr
+from cfs.core.errors import FsError, Refused
 from cfs.core.meta import acl as acls
 
 READ, WRITE, SEARCH = 4, 2, 1
@@ -288,3 +288,13 @@ def may_get_xattr(inode: Subject, name: bytes, caller: Caller | None) -> None:
         if stat.S_IFMT(inode.mode) not in _WITH_USER_XATTRS:
             raise FsError(errno.ENODATA)
         check(inode, caller, READ)
+
+
+def check_successor(path: str, former: Attr, present: Attr) -> None:
+    """Refuse to recover the files of a private directory into one that a third user has made."""
+    is_private = former.acl or not former.mode & stat.S_IXOTH
+    if is_private and present.uid not in {0, former.uid}:
+        raise Refused(
+            f"{path} has replaced a private directory, and belongs to user {present.uid}; move it "
+            f"away, or give it to user {former.uid}"
+        )

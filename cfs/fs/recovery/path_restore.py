@@ -23,6 +23,7 @@ from cfs.core.api.meta import Attr
 from cfs.core.api.protection import Protection
 from cfs.core.errors import CfsError, FsError, NotFound, Refused, Unavailable
 from cfs.core.ids import ALL_VOLUMES
+from cfs.core.meta.access import check_successor
 from cfs.core.meta.records import Inode
 from cfs.fs.backup.contents import Contents, Restored
 from cfs.fs.backup.store import gather
@@ -30,12 +31,21 @@ from cfs.fs.client import bucket_settings
 from cfs.fs.client.entry_copier import carry_etag
 from cfs.fs.client.files import Files
 from cfs.fs.client.names import RENAME_NOREPLACE
+from cfs.fs.client.numbers import identity
 from cfs.fs.client.trash import PURGE
 from cfs.fs.client.tree_removal import empty_tree
 from cfs.fs.node.client_node import open_files
 from cfs.fs.recovery.protection import SavedProtection
 from cfs.fs.root.sites import copying
-from cfs.fs.root.sites.differences import ANNEX_PART, Permissions, Tree, is_directory, opened
+from cfs.fs.root.sites.differences import (
+    ANNEX_PART,
+    Permissions,
+    Tree,
+    is_directory,
+    lineage,
+    opened,
+    parent_of,
+)
 
 STAGING = b".cfs-restore-"
 TREE = b"tree"
@@ -109,6 +119,8 @@ class PathRestore:
         parent, name = await _parent_of(files, destination)
         if not name or await self._live.child(parent, name) is not None:
             raise Refused(f"{destination} exists: move it away, or choose a new name with --to")
+        if source == destination:
+            await self._check_parents(source)
         self._source, self._destination = source, destination
         self._inherited = parent.storage_class
         temporary = _staging_name(name)
@@ -148,6 +160,13 @@ class PathRestore:
         if inode.volume == ALL_VOLUMES:
             raise Refused(f"{source} holds all volumes: restore each with --path {source}/NAME")
         return ino, inode
+
+    async def _check_parents(self, path: str) -> None:
+        for prefix in lineage(parent_of(os.fsencode(path))):
+            ino, former = await self._contents.resolve(os.fsdecode(prefix))
+            present = await self._live.find(prefix)
+            if present is not None and identity(present.ino) != identity(ino):
+                check_successor(os.fsdecode(prefix), former.attr(ino), present)
 
     async def _protect(self) -> Restored:
         for copy, protection in self._protected:

@@ -16,6 +16,7 @@ import msgspec
 from cfs.core.api import admin
 from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.ids import ROOT_INO
+from cfs.core.meta.access import check_successor
 from cfs.core.root import sites, snapshots, volumes
 from cfs.core.root.records import JobState
 from cfs.fs.client.files import Files
@@ -37,6 +38,7 @@ from cfs.fs.root.sites.differences import (
     is_within,
     lineage,
     name_of,
+    parent_of,
     spelled,
 )
 from cfs.fs.root.sites.install import Installer, Watched
@@ -202,6 +204,7 @@ async def apply(
         async for change in changes(base, source, sorted(tops), relevant)
         if not await equal(base, change.old, source, change.new, pace)
     ]
+    await _check_parents(base, source, wanted)
     if wanted:
         watched = Watched(sorted(tops), relevant)
         if reason := await installer.install(wanted, base=base, source=source, watched=watched):
@@ -214,6 +217,15 @@ async def apply(
         for entry in await aside.entries()
         if entry.change != SETTING and (entry.path in adjusted or is_within(entry.path, tops))
     ]
+
+
+async def _check_parents(base: Tree, source: Tree, wanted: Sequence[Change]) -> None:
+    """Refuse to put private files below a directory that another user has made here."""
+    above = {p for change in wanted if change.new for p in lineage(parent_of(change.path))}
+    for path in sorted(above):
+        former, present = await source.find(path), await base.find(path)
+        if former is not None and present is not None and is_directory(present):
+            check_successor(spelled(path), former, present)
 
 
 async def _top(base: Tree, source: Tree, path: bytes) -> bytes:

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from cfs.core.api.locking import JOB_OWNER, OFFSET_MAX, LockKind
 from cfs.core.api.protection import Protection
 from cfs.core.errors import FsError, Refused, Unavailable
+from cfs.core.ids import ROOT_INO
 from cfs.core.meta import acl
 from cfs.fs.client.annexes import S3_METADATA_XATTR
 from cfs.fs.client.files import Files
@@ -216,6 +217,23 @@ def test_copies_keep_permissions_holes_and_links_and_equal_files_are_no_conflict
         assert copy.allocated < 1 << 20
         assert (await b.walk(f"{top}/d/again")).ino == copy.ino
         assert await b.read_file(f"{top}/d/f") == await a.read_file("/d/f")
+
+    with_sites(scenario)
+
+
+@pytest.mark.parametrize("mode", [0o700, 0o755])
+def test_a_private_file_is_not_applied_in_a_strangers_directory(mode: int) -> None:
+    async def scenario(sites: Sites) -> None:
+        ino = (await sites.first.make_directories("/d")).ino
+        await sites.first.setattr(ino, uid=1001, mode=mode)
+        await sites.diverge()
+        await edit(sites.a, {"/d/secret": "a"})
+        await sites.b.rmdir(ROOT_INO, b"d")
+        await sites.b.mkdir(ROOT_INO, b"d", 0o755, uid=1002)
+        await sites.merge()
+        with suppress(Refused):
+            await sites.apply(b"/d/secret")
+        assert await contents(sites.b) == ({} if mode == 0o700 else {"/d/secret": "a"})
 
     with_sites(scenario)
 
