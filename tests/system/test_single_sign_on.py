@@ -258,9 +258,17 @@ def test_signing_out_ends_both_sessions_and_the_next_sign_in_asks_again(
         session.put("/objects/content", b"shared", **file)
         link = session.post("/objects/link", **file)["path"]
         assert Api(api.url).send("GET", link)[0] == 200
+        second = page.context.new_page()
+        second.route(f"{provider.url}/**", at_provider)
+        second.goto(api.url)
+        second.get_by_role("button", name="Sign in with other").click()
+        other = session_of(second, api)
+        del visits[1:]
         with page.expect_event("load"):
             page.get_by_role("button", name="Sign out").click()
+        second.get_by_role("button", name="Sign in with other").wait_for()
         session.get(route, expect=401)
+        until(lambda: other.send("GET", f"/api/v1{route}")[0] == 401, seconds=30, what="its end")
         assert Api(api.url).send("GET", link)[0] == 403
         sign_in()
         page.evaluate("sessionStorage.clear()")  # as if the tab had been closed

@@ -132,6 +132,11 @@ class Router:
             raise OSError(f"{first.strerror or first}; {refusals[0]}") from None
 
     async def _tunnel(self, proxy: Proxy, origin: Origin) -> socket.socket:
+        if proxy.origin.scheme == "https" and proxy.headers:  # a tunnel begins without TLS
+            raise OSError(
+                f"proxy {proxy.origin.address}: TLS to a proxy is not supported; write http:// if "
+                "its password may be sent in clear"
+            )
         headers = (("Host", origin.address), *proxy.headers)
         lines = [f"CONNECT {origin.address} HTTP/1.1", *map(": ".join, headers), "", ""]
         sock = await self._reach_proxy(proxy)

@@ -50,10 +50,13 @@ let providers = null; // fetched when the sign-in form is first shown
 
 const allowed = (view) => may(view.role ?? "viewer");
 const isUser = () => Boolean(session.current?.user);
+// Each tab has its own session. They all end with a sign-out, also those that are asleep or closed.
+const signOuts = () => Number(localStorage.getItem("sign-outs"));
+const isLeftOver = () => session.current && (session.current.signOuts ?? 0) !== signOuts();
 
 async function signIn(request) {
   try {
-    session.set(await request);
+    session.set({ ...(await request), signOuts: signOuts() });
     [cluster, refusal] = [{}, ""];
     navigate();
     await loadStatus();
@@ -65,6 +68,8 @@ async function signIn(request) {
 }
 
 async function signOut() {
+  const isFirst = !isLeftOver();
+  if (isFirst) localStorage.setItem("sign-outs", signOuts() + 1);
   // A token that was typed in may also be in use elsewhere, so it stays valid.
   const ending = session.current;
   const ofFiles = ending.user ? ending : ending.files;
@@ -73,10 +78,10 @@ async function signOut() {
     ofFiles && post("/session/key/revoke", {}, ofFiles.secret).catch(hasEnded),
     ending.from_link && post("/session/revoke").catch(hasEnded),
   ]);
-  history.replaceState(null, "", "#/"); // the next user must not see the name of this folder
+  if (!location.hash.startsWith("#token=")) history.replaceState(null, "", "#/"); // hides the folder
   forgetSession("");
   try {
-    await signOutAtProvider(ending, revoked);
+    await signOutAtProvider(isFirst ? ending : {}, revoked);
   } catch (error) {
     forgetSession(`the session was not revoked: ${error.message}`);
   }
@@ -250,5 +255,7 @@ document.documentElement.style.colorScheme = localStorage.getItem("theme") ?? ""
 addEventListener("hashchange", navigate);
 addEventListener("changed", loadPage);
 addEventListener("progressed", draw);
+addEventListener("storage", () => isLeftOver() && signOut());
+if (isLeftOver()) signOut();
 navigate();
 poll();

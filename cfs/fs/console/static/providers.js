@@ -26,6 +26,7 @@ export async function finish() {
   history.replaceState(null, "", page() + (view.startsWith("#/") ? view : ""));
   if (flow.state !== answer.state) throw new Error("this sign-in did not begin in this tab; try again");
   sessionStorage.removeItem("flow");
+  localStorage.setItem(signedOut(flow.provider), "yes"); // a refused person can choose another account
   if (!answer.code) throw new Error(`${flow.provider} refused the sign-in (${answer.error})`);
   const reply = await post("/session/provider", { ...flow, code: answer.code, iss: answer.iss });
   localStorage.removeItem(signedOut(flow.provider));

@@ -145,6 +145,17 @@ def redirect(location):
     return b"HTTP/1.1 302 Found\r\nLocation: %s\r\nContent-Length: 0\r\n\r\n" % location.encode()
 
 
+def test_a_proxy_that_is_named_with_https_gets_no_password_in_clear(
+    serve, proxy, private_ca, monkeypatch
+):
+    tls, ca = private_ca
+    proxy.allow(server := serve(tls))
+    monkeypatch.setenv("https_proxy", os.environ["HTTPS_PROXY"].replace("http:", "https:"))
+    with pytest.raises((Refused, Unavailable), match="TLS to a proxy"):
+        ask_provider(server.at("far.test"), ca)
+    assert not proxy.seen
+
+
 @pytest.mark.parametrize("send", [ask_provider, notify, ask_minio])
 def test_a_tunnel_leads_to_a_server_with_a_private_ca(serve, proxy, private_ca, send):
     tls, ca = private_ca
