@@ -30,6 +30,7 @@ OBJECTS = {
     "app-logs": ("x",),
     "open": ("x",),
     "by-name": ("dropbox/x",),
+    "names-only": ("ann/x",),
 }
 OWN_PREFIX = {"StringLike": {"s3:prefix": ["${aws:username}/*"]}}
 POLICIES = {
@@ -165,6 +166,11 @@ def fill(s3, mc, home):
     s3.put_bucket_policy(Bucket="site", Policy=document(SITE))
     by_name = allow("GetObject", "by-name/${aws:username}/*", **EVERYBODY)
     s3.put_bucket_policy(Bucket="by-name", Policy=document([by_name]))
+    names_only = [
+        allow("ListBucket", "names-only", **EVERYBODY),
+        allow("*", "names-only/*", effect="Deny", **EVERYBODY),
+    ]
+    s3.put_bucket_policy(Bucket="names-only", Policy=document(names_only))
     mc("anonymous set download old/open")
     for name, statements in POLICIES.items():
         (home / name).write_text(document(statements))

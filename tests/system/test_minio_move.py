@@ -378,8 +378,24 @@ def test_an_import_spares_what_was_written_in_cfs(move, cluster):
     until(
         lambda: outcome(bob.head_object, Bucket="home", Key="bob/x") != 403, seconds=30, what="key"
     )
+    for name in ("theirs", "prepared"):
+        move.old.create_bucket(Bucket=name)
+        move.new.create_bucket(Bucket=name, ObjectLockEnabledForBucket=True)
+    os.chown(cluster.mount / "theirs", 2002, 2002)
+    printed = move.shell(f"{command} --bucket theirs --bucket prepared", exit_code=1)
+    assert "bucket theirs: CFS has a directory of user 2002" in printed
+    assert "bucket prepared" not in printed
+    assert outcome(move.new.get_object_lock_configuration, Bucket="prepared") == 404
     wrong = "echo app-secret | cfs s3 import http://minio:9000 --root-user app"
     assert "MINIO_ROOT_USER" in move.shell(wrong, exit_code=1)
+
+
+def test_an_encrypted_folder_is_copied(move):
+    folder = {"Bucket": "sealed", "Key": "inbox/"}
+    move.old.create_bucket(Bucket="sealed")
+    move.old.put_object(**folder, ServerSideEncryption="AES256", Metadata={"mode": "16877"})
+    move.shell("cfs s3 import http://minio:9000 --root-user admin --bucket sealed <password.txt")
+    assert move.new.head_object(**folder)["Metadata"] == {"mode": "16877"}
 
 
 def test_objects_that_minio_stops_listing_keep_their_copies(move):

@@ -7,8 +7,9 @@ from functools import partial
 
 from cfs.core.api.meta import Attr
 from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations
+from cfs.fs.gateway.s3.api.new_buckets import check_lent_grants
 from cfs.fs.gateway.s3.api.object_operations import ObjectOperations
-from cfs.fs.gateway.s3.auth import canned, grants
+from cfs.fs.gateway.s3.auth import canned, grants, policy
 from cfs.fs.gateway.s3.auth.admitted import Admitted
 from cfs.fs.gateway.s3.auth.grants import GROUPS, OWNER, PRIVATE, Grant, Grants
 from cfs.fs.gateway.s3.auth.users import uid_of
@@ -65,7 +66,11 @@ class AclOperations:
         if request.key and stat.S_ISDIR(attr.mode):
             raise S3Error("NotImplemented", "this key is a directory; use chmod or setfacl on it")
         wanted = _wanted(request, document, attr, bucket)
-        check_grants(request, bucket, wanted, await grants.effective(self._files, attr))
+        before = await grants.effective(self._files, attr)
+        check_grants(request, bucket, wanted, before)
+        is_lent = bucket.by_policy and policy.is_for_owner(bucket.settings, bucket.attr.uid)
+        if not request.key and (is_lent or (request.user and request.user.s3_user)):
+            check_lent_grants(tuple(set(wanted) - set(before)))
         if not await grants.apply(self._files, attr, wanted, caller):
             raise busy()
         await self._files.sync_names()

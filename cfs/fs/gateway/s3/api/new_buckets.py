@@ -10,7 +10,7 @@ from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.auth import canned, grants
 from cfs.fs.gateway.s3.auth.admitted import ENFORCED, OWNERSHIPS
 from cfs.fs.gateway.s3.auth.authorization import limited_key
-from cfs.fs.gateway.s3.auth.grants import OWNER, PRIVATE, Grants
+from cfs.fs.gateway.s3.auth.grants import OWNER, PRIVATE, READ, READ_ACP, Grants
 from cfs.fs.gateway.s3.objects import locks
 from cfs.fs.gateway.s3.objects.settings import LockConfiguration, read_settings, write_setting
 from cfs.fs.gateway.s3.objects.tree import Bucket, busy
@@ -38,7 +38,9 @@ class NewBucket(NamedTuple):
     explicit: bool
     """Whether the request specifies the bucket's ACL; otherwise the cluster's default applies."""
     settings: dict[str, Any]
-    """The new bucket's settings, in the order in which they are written."""
+    """The requested settings, in the order in which they are written."""
+    defaults: dict[str, Any]
+    """The settings that a new bucket gets without a request, and an existing one may lack."""
 
     @classmethod
     def of(cls, files: Files, request: S3Request, user: Key, body: bytes) -> NewBucket:
@@ -53,8 +55,12 @@ class NewBucket(NamedTuple):
             if legacy
             else canned.from_headers(request.headers, request.access, user.uid, user.uid)
         )
-        if ownership:
-            check_ownership(ownership, acl or ())
+        # As in Amazon S3 and MinIO, no upload is published by an ACL unless that was asked for.
+        defaults = {"ownership": ENFORCED} if user.s3_user and not ownership else {}
+        if ownership or defaults:
+            check_ownership(ownership or ENFORCED, acl or ())
+        if user.s3_user:
+            check_lent_grants(acl or ())
         if user.grants and _shares(acl or ()):
             raise limited_key(user, "grant access to others")
         settings = {"ownership": ownership, **(_configuration(body) if body else {})}
@@ -62,7 +68,8 @@ class NewBucket(NamedTuple):
             locks.check_available(files)
             settings |= {"versioning": ENABLED, "lock": LockConfiguration()}
         default = PRIVATE if private else None
-        return cls(acl or default, acl is not None, {n: v for n, v in settings.items() if v})
+        settings = {name: value for name, value in settings.items() if value}
+        return cls(acl or default, acl is not None, settings, defaults)
 
     @property
     def mode(self) -> int:
@@ -77,7 +84,7 @@ class NewBucket(NamedTuple):
 
     async def apply(self, files: Files, bucket: Bucket) -> None:
         """Apply the options to a newly created bucket; durable on return."""
-        for name, value in self.settings.items():
+        for name, value in (self.defaults | self.settings).items():
             await write_setting(files, bucket, name, value)
         if self.acl is not None:
             attr = await files.getattr(bucket.ino)
@@ -118,6 +125,19 @@ def check_ownership(ownership: str, acl: Grants) -> None:
         raise S3Error(
             "InvalidBucketAclWithObjectOwnership",
             f"{ENFORCED} disables ACLs; make the bucket's ACL private first",
+        )
+
+
+def check_lent_grants(acl: Grants) -> None:
+    """Refuse an ACL from an S3 user that lets somebody write to a bucket's directory.
+
+    On a mount, the grantee could move another's closed file into it, and the S3 user would then
+    read that with the credentials of the bucket's owner.
+    """
+    if any(one.grantee != OWNER and one.permission not in {READ, READ_ACP} for one in acl):
+        raise S3Error(
+            "AccessDenied",
+            "an S3 user can only grant READ and READ_ACP on a bucket; use a bucket policy",
         )
 
 

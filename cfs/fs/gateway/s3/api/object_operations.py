@@ -267,7 +267,8 @@ class ObjectOperations:
 
     async def _source(self, request: S3Request) -> tuple[ObjectFile, ObjectMetadata, Source]:
         name, key, version = copy_source.split_source(request.headers[copy_source.HEADER])
-        bucket = await self._buckets.open_source(request, name, key, version)
+        reading = replace(request, query={"versionId": version})  # for conditions on the version
+        bucket = await self._buckets.open_source(reading, name, key, version)
         file, metadata = await self.find(bucket, key, version)
         access.check(file.attr, bucket.principal.caller, access.READ)
         check_read(request.headers, metadata.etag, file.attr.mtime_ns, prefix="x-amz-copy-source-")

@@ -44,6 +44,7 @@ from cfs.fs.gateway.s3.objects.tree import (
 )
 from cfs.fs.gateway.s3.objects.versions import Versions
 from cfs.fs.gateway.s3.protocol.errors import S3Error, translated
+from cfs.fs.gateway.s3.protocol.request import key_of
 
 _ON_OBJECT = actions.READS | actions.TAGGINGS | actions.OWNED
 _PUBLISHED = {
@@ -107,7 +108,8 @@ class Authorization:
         undecided = []
         for candidate in candidates if len(candidates) > 1 else ():
             with suppress(S3Error, FsError):  # the request itself meets the error again
-                if not (await self._open(name, access, intent._replace(user=candidate))).undecided:
+                bucket = await self._open(name, access, intent._replace(user=candidate))
+                if await self._is_certain(bucket, intent):
                     return candidate
                 undecided.append(candidate)
         return next(iter((*undecided, *candidates)), key)
@@ -139,6 +141,15 @@ class Authorization:
         if key is not None:
             return principal_of(await self.refresh(key))
         return Principal(attr.uid, attr.gid, Caller(attr.uid, attr.gid) if attr.uid else None)
+
+    async def _is_certain(self, bucket: Admitted, intent: AccessRequest) -> bool:
+        """Return whether the file system will allow an admitted request. Raises EACCES."""
+        prefix = intent.values("s3:prefix") if intent.action in actions.LISTINGS else None
+        if not isinstance(prefix, str) or "/" not in prefix:
+            return not bucket.undecided
+        route = await self.tree.route(bucket, key_of(prefix.rpartition("/")[0] + "/"))
+        caller = bucket.principal.caller
+        return caller is None or permits(route.guard, caller, READ | SEARCH)
 
     async def _open(self, name: str, access: Namespace, intent: AccessRequest) -> Admitted:
         allowed = evaluation.of_identity(name, access, intent) if intent.action else set()

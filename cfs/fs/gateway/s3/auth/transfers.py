@@ -1,7 +1,8 @@
-"""Ends the running uploads and downloads of a temporary key when its session ends.
+"""Ends the running uploads and downloads of a key when the key or its session ends.
 
-A withdrawal takes effect at the next piece. After a mere expiry, a transfer has `GRACE_MS` to
-finish, because some SDKs use a key until its last second. A response without a known end has none.
+A withdrawal takes effect at the next piece. After the mere expiry of a session, a transfer has
+`GRACE_MS` to finish, because some SDKs use a key until its last second. A response without a known
+end has none. The console's administrators have no stored key, and are not watched.
 """
 
 from __future__ import annotations
@@ -11,7 +12,6 @@ from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
 
-from cfs.fs.gateway.s3.auth.sessions import TemporaryKey
 from cfs.fs.gateway.s3.auth.signed import Signed
 from cfs.net.http.message import Body, Pieces, Request, Response
 
@@ -19,19 +19,15 @@ GRACE_MS = 15 * 60_000
 
 
 def watch_upload(request: Request, signed: Signed | None) -> Request:
-    """Return a request whose body fails with S3Error when the session has ended."""
-    if signed is None or not isinstance(signed.key, TemporaryKey):
+    """Return a request whose body fails with S3Error when its key has ended."""
+    if signed is None or not signed.key.access:
         return request
     return replace(request, body=_WatchedBody(request.body, partial(signed.confirm, GRACE_MS)))
 
 
 def watch_download(response: Response, signed: Signed | None) -> Response:
-    """Make a response's body fail with S3Error when the session has ended."""
-    if (
-        signed
-        and isinstance(signed.key, TemporaryKey)
-        and isinstance(response.body, AsyncGenerator)
-    ):
+    """Make a response's body fail with S3Error when its key has ended."""
+    if signed and signed.key.access and isinstance(response.body, AsyncGenerator):
         grace_ms = 0 if response.length is None else GRACE_MS
         response.body = _watched(response.body, partial(signed.confirm, grace_ms))
     return response
@@ -45,7 +41,7 @@ async def _watched(pieces: Pieces, confirm: Callable[[], None]) -> Pieces:
 
 
 class _WatchedBody:
-    """Confirms the session after each read, since a client can delay one for long."""
+    """Confirms the key after each read, since a client can delay one for long."""
 
     def __init__(self, body: Body, confirm: Callable[[], None]) -> None:
         self.length = body.length

@@ -5,8 +5,9 @@ As in MinIO, all objects of a bucket have one owner and no ACLs, so only policie
     user.s3.imported   an attribute of the bucket's directory: the id of the MinIO deployment
     user.s3.created    when MinIO created the bucket, in decimal Unix milliseconds; not in 1.2.0
 
-A pass replaces the settings, so it takes over only a directory that is empty or has this mark. A
-bucket with another creation time is another bucket, whose policy must not open the earlier objects.
+A pass replaces the settings, so it takes over only a directory that has this mark, or is empty and
+belongs to root or the owner. A bucket with another creation time is another bucket, whose policy
+must not open the earlier objects.
 """
 
 from __future__ import annotations
@@ -18,8 +19,12 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import Any
 
+from cfs.core import levels
 from cfs.core.api.meta import Attr
+from cfs.core.api.methods import ROOT_RULES
+from cfs.core.api.notifications import GetRules
 from cfs.core.errors import CfsError, Refused, suppress_errno
+from cfs.core.ids import ROOT_GROUP
 from cfs.fs.client.bucket_settings import PREFIX
 from cfs.fs.gateway.s3.api.lifecycle import read_rule
 from cfs.fs.gateway.s3.api.lock_operations import read_configuration
@@ -159,14 +164,13 @@ class BucketImport:
         files, owner, mark = self._files, self._owner, self._deployment.id.encode()
         if not is_bucket_name(name):
             raise Refused("this name is reserved in CFS")
+        made = None
         with suppress_errno(errno.EEXIST):
-            await files.mkdir(self._root, name.encode(), 0o700, uid=owner.uid, gid=owner.gid)
+            made = await files.mkdir(self._root, name.encode(), 0o700, uid=owner.uid, gid=owner.gid)
         attr = await files.lookup(self._root, name.encode())
         if await files.find_xattr(attr.ino, MARK) != mark:
-            if attr.size or not stat.S_ISDIR(attr.mode):
-                raise Refused(
-                    "CFS has other files under this name; rename them, or import into a --volume"
-                )
+            if made is None or made.ino != attr.ino:
+                await self._vacate(name, attr)
             attr = await files.setattr(attr.ino, uid=owner.uid, gid=owner.gid)
             if not await grants.apply(files, attr, grants.PRIVATE, None):
                 raise busy()
@@ -176,6 +180,25 @@ class BucketImport:
         elif attr.uid != owner.uid:
             raise Refused(f"it belongs to user {attr.uid}; repeat the first pass's --user")
         return opened(name, await files.getattr(attr.ino), owner)
+
+    async def _vacate(self, name: str, attr: Attr) -> None:
+        """Rid an existing directory of its S3 settings. Raises Refused if it is in use."""
+        advice = "rename it, or import into a --volume"
+        if attr.size or not stat.S_ISDIR(attr.mode):
+            raise Refused(
+                "CFS has other files under this name; rename them, or import into a --volume"
+            )
+        if attr.uid not in {0, self._owner.uid}:
+            raise Refused(f"CFS has a directory of user {attr.uid} under this name; {advice}")
+        client = self._files.client
+        if client.router.level() >= levels.NOTIFICATIONS:
+            request = GetRules(tree=attr.ino)
+            rules = await client.router.call(
+                ROOT_GROUP, ROOT_RULES, request, deadline=client.deadline()
+            )
+            if rules.buckets:
+                raise Refused(f"CFS has a bucket with notification rules under this name; {advice}")
+        await self._write(opened(name, attr, GATEWAY), {"lock": None, "versioning": "", "cors": []})
 
     async def _successor(self, bucket: Admitted) -> int | None:
         """If MinIO has made a bucket again, close its copy and return the new creation time."""

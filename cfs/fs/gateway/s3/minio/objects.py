@@ -248,10 +248,22 @@ class Copier:
             attempt = partial(self._copy_key, bucket, key, history)
             await retry(attempt, pause_s=PAUSE_S, deadline=trio.current_time() + RETRY_S)
         except CfsError as error:
-            if isinstance(error, Rejected) and error.status in {404, 412} and history:
+            is_gone = isinstance(error, Rejected) and error.status in {404, 412}
+            if is_gone and await self._has_changed(bucket, history):
                 self.tally.counts.postponed += 1
             else:
                 self.tally.fail(f"{bucket.name}/{key.decode(errors='replace')}: {error}")
+
+    async def _has_changed(self, bucket: Admitted, history: list[Version] | None) -> bool:
+        """Return whether MinIO now lists other versions of a key, so that a later pass can help."""
+        if not history:
+            return False
+        try:
+            now = await self._history(bucket, history[0].key)
+        except CfsError:
+            return False
+        before, after = ([(v.id, v.etag, v.modified_ns) for v in each] for each in (history, now))
+        return before != after
 
     async def _copy_key(self, bucket: Admitted, key: bytes, history: list[Version]) -> None:
         counts, held = self.tally.counts, await self._held(bucket, key)

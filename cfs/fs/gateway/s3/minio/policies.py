@@ -1,9 +1,9 @@
 """Restates MinIO's policies where AWS, and so CFS, would read them differently.
 
-MinIO takes some actions to include others, and a pattern such as `BUCKET/*` to include the bucket
-itself. The policy of a user or a key gets those actions and buckets added. A bucket's policy keeps
-its text, unless CFS would read that differently. Conditions on a value that a request lacks are
-restated in both.
+MinIO takes some actions to include others, and in the policy of a user or a key it takes a pattern
+such as `BUCKET/*` to include the bucket itself. Such a policy gets those actions and buckets added.
+A bucket's policy keeps its text, unless CFS would read that differently. Conditions on a value that
+a request lacks, or on a version's id, are restated in both.
 
 An Allow that CFS cannot evaluate is left out, and such a Deny is applied without the part in
 question. Both are reported.
@@ -23,12 +23,15 @@ from cfs.fs.gateway.s3.auth.policy import ARN
 from cfs.fs.gateway.s3.auth.policy_checks import check_operands
 from cfs.fs.gateway.s3.auth.policy_conditions import read_conditions
 from cfs.fs.gateway.s3.auth.policy_variables import LANGUAGE, USER, fill
+from cfs.fs.gateway.s3.objects.metadata import FOREIGN_ID, origin_of
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.wildcards import matches
 
 _ALL = sorted({*actions.ON_OBJECTS, *actions.ON_BUCKETS, actions.LIST_BUCKETS})
 _INCLUDED = (("GetObjectVersion", "GetObject"), ("ListBucket", "ListBucketVersions"))
 """Pairs of actions, of which MinIO takes the first to include the second. `OF_VERSION` has more."""
+_SHARING = (("PutBucketPolicy", "PutBucketOwnershipControls"), ("PutBucketPolicy", "PutBucketAcl"))
+"""In MinIO, a user who may not set a policy cannot share a bucket. In CFS, ACLs could."""
 _NEVER_ABSENT = {"aws:referer", "aws:useragent", "s3:versionid", USER}
 """The condition keys to which MinIO gives the value "" if a request has none."""
 _WITHOUT_EFFECT = {
@@ -101,13 +104,7 @@ def bucket_policy(bucket: str, text: str, omit: Omit) -> BucketPolicy:
             continue
         if "Action" in kept:
             kept = _including(kept, "Action", _INCLUDED[:1])
-        restated = _with_buckets(kept)
-        if _restricts(kept, "Resource"):
-            statements += restated
-        else:
-            statements.append(kept)
-            if restated != [kept]:
-                omit(f"{where}: an Allow for {bucket}/* does not cover the bucket itself in CFS")
+        statements.append(kept)
     if statements != original:
         text = _text({**document, "Statement": statements})
     if not statements:
@@ -202,6 +199,10 @@ def _condition(
     name = key.lower()
     if name == "s3:x-amz-copy-source":  # the gateway compares it without its first slash
         return [(operator, [str(one).removeprefix("/") for one in _listed(value)])]
+    ids = [one for one in map(str, _listed(value)) if FOREIGN_ID.fullmatch(one)]
+    if name == "s3:versionid" and ids:
+        operator = re.sub(r"Equals(IgnoreCase)?", "Like", operator)  # each has a second id in CFS
+        value = [*_listed(value), *(f"*{origin_of(one)}" for one in ids)]
     (condition,) = read_conditions({operator: {key: value}})
     in_minio = condition.holds({name: ""}.get, if_deferred=False)
     if name in never_absent and condition.compare is None:
@@ -253,6 +254,7 @@ def _with_actions(written: Written) -> Written:
     # The gateway itself applies a Deny of an action to all versions.
     is_denial = written["Effect"] == "Deny" and field == "Action"
     pairs = (*_INCLUDED, *(() if is_denial else actions.OF_VERSION.items()))
+    pairs += _SHARING if _restricts(written, "Action") else ()
     return _including(written | {field: _listed(written[field])}, field, pairs)
 
 

@@ -217,6 +217,8 @@ class Source:
     def download(self, bucket: str, version: Version) -> Download:
         """Start to read a version. Its replacement or deletion since the listing is Rejected."""
         headers = {"if-match": f'"{version.etag}"', "x-amz-checksum-mode": "ENABLED"}
+        if version.key.endswith(b"/") and not version.size:
+            del headers["if-match"]  # MinIO would compare the sealed ETag of an encrypted folder
         return self._open("GET", _path(bucket, version.key), {"versionId": version.id}, headers)
 
     def close(self) -> None:

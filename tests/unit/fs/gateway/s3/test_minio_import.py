@@ -90,6 +90,8 @@ class FakeSource:
 
     def download(self, _bucket, version):
         fault = self.faults.pop(version.key, None)
+        if callable(fault):
+            fault = fault()
         if isinstance(fault, Exception):
             raise fault
         body = io.BytesIO(fault or self.data[version.id])
@@ -134,7 +136,12 @@ def test_passes_converge_in_spite_of_faults(moved):
     first, *_ = (minio.add(b"a", data) for data in (b"a1", b"a2", b"a3"))  # all at one time
     for key in (b"b", b"c", b"d"):
         minio.add(key, key)
-    minio.faults = {b"b": Unavailable("busy"), b"c": b"X", b"d": Rejected("replaced", 412)}
+
+    def replace():
+        minio.stored[0] = minio.stored[0]._replace(modified_ns=2 * 10**9)
+        return Rejected("replaced", 412)
+
+    minio.faults = {b"b": Unavailable("busy"), b"c": b"X", b"d": replace}
     counts, messages = moved.run()
     assert (counts.copied, counts.postponed, counts.failures) == (4, 1, 1)
     assert messages == [f"{moved.bucket}/c: the bytes that MinIO sends do not match its checksum"]
@@ -201,6 +208,13 @@ def test_a_hidden_key_is_copied_or_named_although_minio_has_not_counted_it(moved
     minio.stored.remove(child)
     assert moved.run(delete=True)[1] == []
     assert moved.contents() == [b"a", b"a/c/d"]
+
+
+def test_an_object_that_minio_refuses_although_it_is_unchanged_fails(moved):
+    moved.minio.add(b"a", b"a")
+    moved.minio.faults[b"a"] = Rejected("precondition failed", 412)
+    counts, _ = moved.run()
+    assert (counts.failures, counts.postponed) == (1, 0)
 
 
 def test_a_pass_that_cannot_search_for_hidden_keys_copies_the_others_and_fails(moved):

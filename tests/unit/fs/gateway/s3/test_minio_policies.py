@@ -4,6 +4,7 @@
 """
 
 import json
+import uuid
 from contextlib import suppress
 
 import msgspec
@@ -14,6 +15,7 @@ from cfs.fs.gateway.s3.auth import evaluation, identity_policy, policy
 from cfs.fs.gateway.s3.auth.namespace import Namespace
 from cfs.fs.gateway.s3.minio.identities import deployment_of
 from cfs.fs.gateway.s3.minio.policies import bucket_policy, identity_document
+from cfs.fs.gateway.s3.objects.metadata import imported_id
 from cfs.fs.gateway.s3.objects.settings import BucketConfiguration
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 
@@ -172,8 +174,8 @@ FOR_ANN = public("Allow", "PutObject", "photos/*", Principal={"AWS": ["ann"]})
             False,
         ),
         ([FOR_ANN], "list get own", "", True, False),
-        ([public("Allow", "Put* List*", "photos/*")], "list get own put", None, True, True),
-        ([public("Deny", "List*", "photos/*")], "get own", "", False, False),
+        ([public("Allow", "Put* List*", "photos/*")], "list get own put", None, True, False),
+        ([public("Deny", "List*", "photos/*")], "list get own", "", True, False),
         (
             [public("Allow", "PutObject", "photos/*", Condition=TAGGED)],
             "list get own",
@@ -247,3 +249,32 @@ def test_an_export_becomes_users_and_keys():
     assert [one.name for one in found.policies] == ["readonly", "admin+limited"]
     assert not found.groups[0].enabled
     assert [message.split(":")[0] for message in omitted] == ["access key foreign"]
+
+
+@pytest.mark.parametrize(
+    "statements",
+    [
+        [ALL, rule("Deny", "PutBucketPolicy", "*")],
+        [rule("Allow", "", "*", NotAction=["s3:PutBucketPolicy"])],
+    ],
+)
+def test_a_user_who_may_set_no_policy_cannot_enable_acls(statements):
+    text = identity_document({"Statement": statements}, "policy", print)
+
+    def is_allowed(action):
+        effects = {one.allows for one in identity_policy.statements_for(text, action)}
+        return effects == {True}
+
+    asked = "PutBucketOwnershipControls", "PutBucketAcl", "PutBucketTagging"
+    assert list(map(is_allowed, asked)) == [False, False, True]
+
+
+@pytest.mark.parametrize("operator", ["StringEquals", "StringNotEquals", "StringLike"])
+def test_a_condition_on_a_version_holds_for_both_of_its_ids(operator):
+    named, other = (str(uuid.UUID(int=number)) for number in (1, 2))
+    denial = rule("Deny", "GetObjectVersion", "*", Condition={operator: {"s3:versionid": [named]}})
+    text = identity_document({"Statement": [denial]}, "policy", print)
+    (statement,) = identity_policy.statements_for(text, "GetObjectVersion")
+    for foreign, expected in ((named, "Not" not in operator), (other, "Not" in operator)):
+        for version in (foreign, imported_id(5, foreign)):
+            assert statement.reaches(f"{policy.ARN}b/k", {"s3:versionid": version}.get) == expected

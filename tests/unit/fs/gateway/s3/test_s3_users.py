@@ -1,10 +1,12 @@
 """S3 users at the gateway: how policies combine, and how file permissions enter."""
 
+import http.client
 import itertools
 import json
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
+from urllib.parse import urlsplit
 
 import pytest
 from botocore.exceptions import ClientError
@@ -91,6 +93,66 @@ def test_all_kinds_of_policies_combine_as_in_aws(sts):
         case for case in cases if "d" not in case and "a" in case[:3] and case[3:] == "aa"
     }
     assert set(answers.values()) == {"AccessDenied", "NoSuchKey"}
+
+
+def test_a_users_new_bucket_takes_acls_only_on_request(sts):
+    give(sts, allow("s3:*"))
+    plain, asked = (f"made-{next(NUMBERS)}" for _ in range(2))
+    sts.eve.create_bucket(Bucket=plain)
+    upload = partial(outcome, sts.eve.put_object, Key="k", ACL="public-read")
+    assert upload(Bucket=plain) == "AccessControlListNotSupported"
+    sts.eve.create_bucket(Bucket=asked, ObjectOwnership="ObjectWriter", ACL="public-read")
+    sts.eve.put_object(Bucket=asked, Key="k", ACL="public-read")
+    assert may(sts.anonymous.get_object, asked, "k")
+
+
+@pytest.mark.parametrize("grant", ["GrantFullControl", "GrantWrite", "GrantWriteACP"])
+def test_a_user_cannot_open_the_directory_of_a_bucket_to_a_mount(sts, grant):
+    give(sts, allow("s3:*"))
+    bucket, opening = f"made-{next(NUMBERS)}", {grant: f"id={BOB.uid}"}
+    assert not may(sts.eve.create_bucket, bucket, ObjectOwnership="ObjectWriter", **opening)
+    sts.eve.create_bucket(Bucket=bucket, ObjectOwnership="ObjectWriter")
+    statement = allow("s3:Put*", bucket, f"{bucket}/*", Principal={"AWS": str(BOB.uid)})
+    sts.eve.put_bucket_policy(Bucket=bucket, Policy=policy_of(statement))
+    for s3 in (sts.eve, sts.bob):
+        assert not may(s3.put_bucket_acl, bucket, **opening)
+        assert may(s3.put_bucket_acl, bucket, GrantRead=f"id={BOB.uid}")
+    for key in ("folder/", "inner/k"):
+        sts.bob.put_object(Bucket=bucket, Key=key, GrantFullControl=f"id={BOB.uid}")
+        folder = sts.stat(f"/{bucket}/{key.partition('/')[0]}")
+        assert (folder.uid, folder.mode & 0o022, folder.acl) == (0, 0, b"")
+    assert may(sts.root.put_bucket_acl, bucket, **opening)
+
+
+def test_a_condition_on_a_version_also_binds_its_copy(sts):
+    bucket = sts.bucket()
+    sts.ann.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    ids = [sts.ann.put_object(Bucket=bucket, Key="k")["VersionId"] for _ in range(2)]
+    denial = {
+        **deny("s3:GetObjectVersion"),
+        "Condition": {"StringEquals": {"s3:versionid": ids[0]}},
+    }
+    give(sts, allow("s3:*"), denial)
+    sources = ({"Bucket": bucket, "Key": "k", "VersionId": one} for one in ids)
+    assert [may(sts.eve.copy_object, bucket, "c", CopySource=one) for one in sources] == [
+        False,
+        True,
+    ]
+
+
+@pytest.mark.parametrize(("enabled", "status"), [(True, 200), (False, 403)])
+def test_an_upload_in_progress_ends_with_its_user(sts, enabled, status):
+    bucket = sts.bucket()
+    give(sts, allow("s3:*"))
+    url = urlsplit(sts.eve.generate_presigned_url("put_object", {"Bucket": bucket, "Key": "a"}))
+    with closing(http.client.HTTPConnection(url.netloc, timeout=60)) as connection:
+        headers = {"Content-Length": "4", "Expect": "100-continue"}
+        connection.request("PUT", f"{url.path}?{url.query}", headers=headers)
+        assert b" 100 " in connection.sock.recv(100)
+        give(sts, allow("s3:*"), user=replace(EVE, enabled=enabled))
+        connection.send(b"data")
+        assert connection.getresponse().status == status
+    assert sts.root.list_objects_v2(Bucket=bucket)["KeyCount"] == enabled
 
 
 def test_each_action_of_a_request_may_come_from_another_policy(sts):

@@ -258,6 +258,17 @@ def test_rules_for_all_buckets_add_their_users_and_groups(sts, provider):
     assert not may(s3.get_object, grouped, "f")
 
 
+def test_a_further_rule_takes_no_folder_away(sts, provider):
+    bucket = sts.bucket("anns/f", "bobs/f")
+    sts.change(f"/{bucket}", uid=0, mode=0o755)
+    for name, user in (("anns", ANN), ("bobs", BOB)):
+        sts.change(f"/{bucket}/{name}", uid=user.uid, mode=0o700)
+    trust(sts, provider.provider(), rules=(rule_for("a", ANN.uid), rule_for("b", BOB.uid)))
+    s3 = sts.client(federate(sts, provider.token(groups=["a", "b"])))
+    for prefix in ("anns/", "bobs/", "bobs/f"):
+        assert s3.list_objects_v2(Bucket=bucket, Prefix=prefix)["KeyCount"] == 1
+
+
 def test_only_the_rules_that_a_token_and_the_level_allow_add_up(sts, provider, monkeypatch):
     buckets = [sts.bucket() for _ in range(3)]
     rules = tuple(rule_for(name, ANN.uid, grants={name: "read"}) for name in buckets)
