@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import re
 import shutil
 import stat
 
@@ -11,7 +12,7 @@ import pytest
 from cfs.cli.mount_calls import place_of
 from cfs.core.ids import shard_of
 from cfs.fs.trash import undelete
-from tests.system.cluster import cfs, full, make_accessible, run
+from tests.system.cluster import cfs, full, make_accessible, run, until
 from tests.system.conftest import running
 from tests.system.random_trees import damage, describe, grow
 from tests.system.test_snapshots import admin, take
@@ -169,10 +170,11 @@ def test_a_snapshot_restore_fills_no_directory_of_a_stranger(cluster, mount):
     os.chown(top / "private", EVE, EVE)
     for path in (secret, secret.parent, top):
         done = cfs("snapshot", "restore", "strangers", path, check=False)
-        assert (done.returncode, "private has replaced" in done.stderr) == (1, True), done.stderr
+        assert (done.returncode, "private has replaced" in done.stderr) == (1, True), path
         assert not secret.exists()
     (top / "private").rename(mount / "strangers")
-    cfs("snapshot", "restore", "strangers", top)
+    cfs("admin", "job", "resume", re.search(r"job resume (\d+)", done.stderr)[1], "--on", mount)
+    until(secret.exists, seconds=60, what="the resumed restore")
     assert secret.read_text() == "secret"
 
 

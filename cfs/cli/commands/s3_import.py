@@ -83,12 +83,8 @@ def import_minio(
     owner, volume, tally = identity_of(user, ""), volume or DEFAULT_NAME, Tally(say)
     if rights_only and delete:
         raise ConfigurationError("--rights-only changes no object; omit it, or omit --delete")
-    level = _check_cluster(directory, volume)
-    if rights_only:
-        levels.require(levels.S3_USERS, level, "cfs s3 import --rights-only")
-    certificate = ca.read_text(errors="replace") if ca else ""
-    if ca and "BEGIN CERTIFICATE" not in certificate:
-        raise ConfigurationError(f"{ca} holds no certificate; give a PEM file with --ca")
+    level = _check_cluster(directory, volume, rights_only=rights_only)
+    certificate = _read_certificate(ca) if ca else ""
     with closing(Source(url, root_user, read_secret_key(secret_file), certificate)) as source:
         deployment = identities.read_deployment(source, tally.omit)
         present, wanted = source.buckets(), bucket or []
@@ -118,11 +114,20 @@ def import_minio(
         raise CfsError("the copy is incomplete; correct what has failed, and repeat the command")
 
 
-def _check_cluster(directory: Path, volume: str) -> int:
+def _read_certificate(ca: Path) -> str:
+    certificate = ca.read_text(errors="replace")
+    if "BEGIN CERTIFICATE" not in certificate:
+        raise ConfigurationError(f"{ca} holds no certificate; give a PEM file with --ca")
+    return certificate
+
+
+def _check_cluster(directory: Path, volume: str, *, rights_only: bool) -> int:
     """Return the feature level of a cluster that can take an import."""
     cluster_map = call_root(directory, ROOT_MAP, GetMap(have_epoch=0)).map
     assert cluster_map is not None
     levels.require(levels.S3_IMPORT, cluster_map.level, "cfs s3 import")
+    if rights_only:
+        levels.require(levels.S3_USERS, cluster_map.level, "cfs s3 import --rights-only")
     if cluster_map.follows:
         raise Refused(f"this site is a read-only secondary; import at {cluster_map.follows}")
     if volume != DEFAULT_NAME:

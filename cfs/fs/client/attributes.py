@@ -420,7 +420,7 @@ class Attributes:
             await self._send_xattrs((op,))
 
     async def _copy_marks(self, command: meta.SetXattr) -> None:
-        """Give a recreated directory the hidden attributes of its entry in the trash."""
+        """Copy the hidden attributes of an entry in the trash to its recreated directory."""
         ino, entry = await self._snapshots.operands(command)
         former, client = entry.attr, self.client
         check_not_snapshot(ino)

@@ -116,7 +116,7 @@ def differing(one: Xattrs, other: Xattrs) -> list[str]:
 
 
 def _narrowed(ours: Xattrs, before: Xattrs, theirs: Xattrs) -> dict[bytes, bytes]:
-    """Give our policy their new denials. If they ended an Allow, keep only those that both have."""
+    """Add their new denials to our policy. If they ended an Allow, keep only the common ones."""
     mine, old, new = map(_statements, (ours, before, theirs))
     has_ended = any(one.get("Effect") != "Deny" and one not in new for one in old)
     kept = [one for one in mine if one.get("Effect") == "Deny" or one in new or not has_ended]

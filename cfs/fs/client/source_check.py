@@ -1,5 +1,7 @@
 """Keeps a snapshot restore from replacing a live file with one that cannot be read.
 
+It also keeps private files out of a directory that another user has put in the place of theirs.
+
 A restore copies references, which does not reveal lost data. Reading everything would make a large
 restore take hours, so only data that the live file does not share is read: all of the first
 `FULL_BYTES`, and after that one byte of each segment, which finds lost fragments and objects.
@@ -12,10 +14,12 @@ import stat
 from collections.abc import Sequence
 from contextlib import suppress
 
-from cfs.core.api.meta import Attr, Extent, ExtentKind
+from cfs.core.api.meta import Attr, Caller, Extent, ExtentKind
 from cfs.core.errors import Corrupt, FsError, NotFound
+from cfs.core.meta.access import check_successor
 from cfs.fs.client.entry_copier import EntryCopier
 from cfs.fs.client.files import Files
+from cfs.fs.client.numbers import identity
 from cfs.fs.client.tree_copy import Guard
 from cfs.net.tasks import run_until_error
 
@@ -32,11 +36,20 @@ class SourceCheck(Guard):
     If the data is only unreachable, the read raises Retryable, which stops the copy.
     """
 
-    def __init__(self, files: Files) -> None:
+    def __init__(self, files: Files, caller: Caller | None) -> None:
         self._files = files
+        self._uid = caller.uid if caller else 0
         self._entries = EntryCopier(files, None)
         self._budget = FULL_BYTES
         self._readable: set[bytes] = set()
+
+    async def may_enter(self, wanted: Attr, _parent: int, _name: bytes, existing: Attr) -> bool:
+        """Raise Refused at a stranger's directory, which would change its owner only at the end."""
+        is_other = identity(wanted.ino) != identity(existing.ino)
+        if is_other and existing.uid not in {0, wanted.uid, self._uid}:
+            path = await self._files.path_of(existing.ino)
+            check_successor(path.decode(errors="replace"), wanted, existing)
+        return True
 
     async def may_replace(self, wanted: Attr, _parent: int, _name: bytes, existing: Attr) -> bool:
         if not stat.S_ISREG(wanted.mode) or not wanted.size:

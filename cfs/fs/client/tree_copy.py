@@ -44,7 +44,6 @@ from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError, Refused
 from cfs.core.ids import CLASS_NUMBER_MAX
-from cfs.core.meta import access
 from cfs.fs.client import bucket_settings
 from cfs.fs.client.entry_copier import EntryCopier, alike, flagged, untouched
 from cfs.fs.client.files import Files
@@ -203,7 +202,6 @@ class TreeCopy:
         self._restore_quota = restore_quota
         self._restore_class = restore_class
         self._guard = guard or Guard()
-        self._is_rollback = restore and guard is None
         self._temporary_count = 0
         self._allowing = trio.Lock()
         self._allowed_at = -math.inf
@@ -367,7 +365,6 @@ class TreeCopy:
             self.cursor.done.directories += 1
             stage = _FILES
         else:
-            await self._refuse_stranger(wanted, existing)
             self.cursor.done.unchanged += 1
             closed = ~existing.mode & stat.S_IRWXU and not flagged(existing)
             if self._caller is not None and entries.owns(existing) and closed:
@@ -381,14 +378,6 @@ class TreeCopy:
             )
         )
         self._unvisited.append([])
-
-    async def _refuse_stranger(self, wanted: Attr, existing: Attr) -> None:
-        """Refuse to fill a stranger's directory, which gets its former owner only at the end."""
-        is_other = identity(wanted.ino) != identity(existing.ino)
-        is_foreign = existing.uid not in {0, wanted.uid, (self._caller or Caller()).uid}
-        if self._is_rollback and is_other and is_foreign:
-            path = await self._files.path_of(existing.ino)
-            access.check_successor(path.decode(errors="replace"), wanted, existing)
 
     async def _set_class(self, wanted: Attr, directory: Attr) -> None:
         is_other = identity(wanted.ino) != identity(directory.ino)

@@ -239,7 +239,8 @@ class TreeJobs:
         async with self._client_in(spec.volume) as files, open_tasks() as tasks:
             context.message = spec.path
             quotas = self._quotas if spec.restore else None
-            copy = self._new_copy(files, spec, context, SourceCheck(files) if is_rollback else None)
+            guard = SourceCheck(files, caller) if is_rollback else None
+            copy = self._new_copy(files, spec, context, guard)
 
             async def count_entries() -> None:
                 context.total = await count(files, spec.source, caller)

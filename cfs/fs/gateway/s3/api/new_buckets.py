@@ -129,7 +129,7 @@ def check_ownership(ownership: str, acl: Grants) -> None:
 
 
 def check_lent_grants(acl: Grants) -> None:
-    """Refuse an ACL from an S3 user that lets somebody write to a bucket's directory.
+    """Refuse an ACL from an S3 user that lets a grantee write to a bucket's directory.
 
     On a mount, the grantee could move another's closed file into it, and the S3 user would then
     read that with the credentials of the bucket's owner.

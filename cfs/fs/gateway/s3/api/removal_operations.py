@@ -94,6 +94,7 @@ class RemovalOperations:
 
     async def _delete_listed(self, request: S3Request, wanted: Deletion) -> dict[str, str]:
         single = replace(request, key=wanted.key, query={"versionId": wanted.version})
+        single = await self._buckets.with_identity(single)
         bucket = await self._buckets.open(single, writes=True)  # policies apply per key
         return await self._delete(single, bucket, wanted)
 

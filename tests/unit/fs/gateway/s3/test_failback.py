@@ -111,7 +111,7 @@ def test_a_merge_adopts_the_policy_and_the_bucket_settings_that_protect(
 
 
 async def set_policy(files: Files, bucket: Bucket, names: str) -> None:
-    """Give a bucket an Allow for each lower-case letter, and a Deny for each capital."""
+    """Set a policy with an Allow for each lower-case letter, and a Deny for each capital."""
     statements = [{"Sid": n, "Effect": "Deny" if n.isupper() else "Allow"} for n in names]
     text = json.dumps({"Statement": statements}) if names else ""
     await write_setting(files, bucket, "author", policy.signed(text, 7) if text else None)

@@ -267,6 +267,8 @@ def test_a_further_rule_takes_no_folder_away(sts, provider):
     s3 = sts.client(federate(sts, provider.token(groups=["a", "b"])))
     for prefix in ("anns/", "bobs/", "bobs/f"):
         assert s3.list_objects_v2(Bucket=bucket, Prefix=prefix)["KeyCount"] == 1
+    both = {"Objects": [{"Key": "anns/f"}, {"Key": "bobs/f"}]}
+    assert "Errors" not in s3.delete_objects(Bucket=bucket, Delete=both)
 
 
 def test_only_the_rules_that_a_token_and_the_level_allow_add_up(sts, provider, monkeypatch):
