@@ -30,7 +30,8 @@ PIECE_BYTES = 7 << 18
 """The most plaintext of one piece, whose ciphertext stays within the engine's limit of 2 MiB."""
 BUFFER_BYTES_MAX = cache_limit(128 << 20)
 """The memory for the pieces of all ranges."""
-AHEAD_MIN, AHEAD_MAX = 2, 8
+AHEAD_MIN = 2
+AHEAD_MAX = 8
 """The pieces in flight for one range. One is added whenever the caller has had to wait."""
 
 
