@@ -125,7 +125,7 @@ def test_the_engine_fills_a_buffer_with_any_range_or_says_that_it_has_not(run):
 def test_a_range_that_is_read_again_soon_goes_through_the_cache(run):
     async def test(storage):
         fetcher = storage.fetcher("engine")
-        fetcher._cache_bytes_max = 2 * UNCACHED_READ_BYTES
+        fetcher.cache_bytes_max = 2 * UNCACHED_READ_BYTES
 
         def starts(at):
             return fetcher.start_read(storage.extents, at, memoryview(bytearray(9))) is not None

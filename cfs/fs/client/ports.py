@@ -94,6 +94,11 @@ class Fetches(Protocol):
         """The process's disk cache, if it has one."""
         ...
 
+    @property
+    def cache_bytes_max(self) -> int:
+        """The size limit of the chunk cache."""
+        ...
+
     async def read(self, extents: Sequence[Extent], offset: int, length: int) -> bytes:
         """Read `length` bytes at `offset`, covered by `extents`. Raises Corrupt, Unavailable."""
         ...

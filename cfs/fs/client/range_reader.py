@@ -29,7 +29,7 @@ READ_BYTES = 1 << 20
 PIECE_BYTES = 7 << 18
 """The most plaintext of one piece, whose ciphertext stays within the engine's limit of 2 MiB."""
 BUFFER_BYTES_MAX = cache_limit(128 << 20)
-"""The memory for the pieces of all ranges."""
+"""The memory for the pieces of all ranges, unless twice the chunk cache is less."""
 AHEAD_MIN = 2
 AHEAD_MAX = 8
 """The pieces in flight for one range. One is added whenever the caller has had to wait."""
@@ -52,7 +52,8 @@ class RangeReader:
         self._reader = reader
         self._names = names
         self._handles = handles
-        self._buffers = BufferPool(BUFFER_BYTES_MAX, lambda: client.nursery)
+        self._bytes_max = min(BUFFER_BYTES_MAX, 2 * client.fetches.cache_bytes_max)
+        self._buffers = BufferPool(self._bytes_max, lambda: client.nursery)
         self._ranges = 0
 
     async def read(
@@ -65,7 +66,7 @@ class RangeReader:
         self._ranges += is_long
         try:
             while is_long and offset < stop:
-                share = max(AHEAD_MIN, BUFFER_BYTES_MAX // UNIT_BYTES // self._ranges - 1)
+                share = max(AHEAD_MIN, self._bytes_max // UNIT_BYTES // self._ranges - 1)
                 await self._start(handle.file, ahead, offset, stop, min(window, share))
                 if ahead and not ahead[0].fetch.done.is_set():
                     window = min(window + 1, AHEAD_MAX)

@@ -35,7 +35,7 @@ from cfs.net.tasks import open_tasks
 FILE_BYTES_MAX = 64 << 20
 """The largest file. Its operation has at most 1,024 extents, or about 150 KB."""
 BUFFER_BYTES_MAX = cache_limit(128 << 20)
-"""The memory for the data of all early uploads."""
+"""The memory for the data of all early uploads, unless twice the dirty-data limit is less."""
 JOINED_BYTES_MAX = 256 << 20
 """The largest file that is joined from others, which has about half of `copying.TILES_MAX`."""
 
@@ -55,7 +55,8 @@ class WholeFiles:
     def __init__(self, client: Client, names: Names) -> None:
         self._client = client
         self._names = names
-        self._buffers = BufferPool(BUFFER_BYTES_MAX, lambda: client.nursery)
+        bytes_max = min(BUFFER_BYTES_MAX, 2 * client.limits.dirty)
+        self._buffers = BufferPool(bytes_max, lambda: client.nursery)
 
     @property
     def available(self) -> bool:

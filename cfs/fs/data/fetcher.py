@@ -108,7 +108,7 @@ class Fetcher:
             missing=missing,
         )
         self._cache: OrderedDict[bytes, bytes] = OrderedDict()
-        self._cache_bytes_max = cache_bytes
+        self.cache_bytes_max = cache_bytes
         self.cache_bytes = 0
         self.cache_hits = 0
         self.cache_misses = 0
@@ -184,7 +184,7 @@ class Fetcher:
             return None
         self.cache_misses += len(parts)
         self._uncached[start] = None
-        if len(self._uncached) > self._cache_bytes_max // UNCACHED_READ_BYTES:
+        if len(self._uncached) > self.cache_bytes_max // UNCACHED_READ_BYTES:
             self._uncached.popitem(last=False)
         return fetch
 
@@ -194,7 +194,7 @@ class Fetcher:
         Errors are ignored; a later `read` reports them.
         """
         chosen = []
-        bytes_left = self._cache_bytes_max
+        bytes_left = self.cache_bytes_max
         for extent in extents:
             bytes_left -= extent.raw
             if bytes_left < 0:
@@ -234,11 +234,11 @@ class Fetcher:
 
     def keep(self, key: bytes, plain: bytes) -> None:
         """Add a chunk's plaintext to the cache, under its `chunk_key`."""
-        if key in self._cache or len(plain) + ENTRY_BYTES > self._cache_bytes_max:
+        if key in self._cache or len(plain) + ENTRY_BYTES > self.cache_bytes_max:
             return
         self._cache[key] = plain
         self.cache_bytes += len(plain) + ENTRY_BYTES
-        while self.cache_bytes > self._cache_bytes_max:
+        while self.cache_bytes > self.cache_bytes_max:
             _, oldest = self._cache.popitem(last=False)
             self.cache_bytes -= len(oldest) + ENTRY_BYTES
 

@@ -124,6 +124,8 @@ def test_a_file_is_written_instead_if_it_is_too_large_or_memory_is_short():
         assert await whole.begin(len(DATA), NEW) is None
         held.pop()
         assert await whole.begin(len(DATA), NEW) is not None
+        frugal = (await world.client("frugal", dirty=UNIT_BYTES)).whole_files
+        assert await frugal.begin(2 * UNIT_BYTES + 1, NEW) is None
 
     run(scenario)
 

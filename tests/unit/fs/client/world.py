@@ -345,6 +345,7 @@ class Data:
         return fetch
 
     disk = None
+    cache_bytes_max = 64 << 20
 
     async def warm_up(self, extents: Any) -> tuple[int, int]:
         raise AssertionError(f"no disk cache for {extents}")
