@@ -87,7 +87,8 @@ def test_one_machine_is_installed_loses_its_system_disk_and_grows(tmp_path):
     with guests(tmp_path / "guests", "a", "b", "c") as (a, b, c):
         add_disks(a, "srv/a", "srv/b", "srv/c", "media/usb")
         install(a, wheel)
-        assert "is on the system disk" in a.run(f"{setup} --disk /var/tmp", check=False).stderr
+        for disk, cause in (("/mnt", "is on the system disk"), ("/var/tmp", "PrivateTmp")):
+            assert cause in a.run(f"{setup} --disk {disk}", check=False).stderr
         printed = a.output(setup)
         compare(setup, re.search(r"and ends with:\n\n((?:    .*\n)+)", text)[1], printed)
         a.run(save_key)
