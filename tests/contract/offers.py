@@ -129,7 +129,7 @@ def of_commands() -> Iterator[Offer]:
 def of_functions() -> Iterator[Offer]:
     """Describe the client's async Python methods, for the backward compatibility check."""
     ports = ("pool", "view", "uploader", "fetcher", "clock")
-    files = Files(**{port: MagicMock() for port in ports}, name="a")
+    files = Files(**{port: MagicMock(cache_bytes_max=0) for port in ports}, name="a")
     for name, function in inspect.getmembers(files, inspect.iscoroutinefunction):
         yield (f"files.{name}",)
         for place, parameter in enumerate(inspect.signature(function).parameters.values(), 1):
