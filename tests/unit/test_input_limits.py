@@ -186,7 +186,7 @@ SIZES = {
     "cli.commands.cost FILE_BYTES_MAX": lambda m, n: m.read_prices(
         file(b"disk_tb_month = 1".ljust(n))
     ),
-    "cli.commands.key KEEPERS_MAX": lambda m, n: m.split_key(bytes(32), n, 2),
+    "cli.key_shares KEEPERS_MAX": lambda m, n: m.split_key(bytes(32), n, 2),
     "cli.commands.s3_bucket DOCUMENT_BYTES_MAX": lambda m, n: m.read_document("", str(file(b(n)))),
     "cli.commands.webhook LINE_BYTES_MAX": webhook,
     "cli.secret_input SECRET_BYTES_MAX": lambda m, n: m.read_secret_key(file(b(n))),
