@@ -17,6 +17,7 @@ from cfs.cli.up_metrics import TARGETS
 from tests.system.cluster import Cluster, cfs, run, until
 from tests.system.test_metrics import metric_value
 from tests.system.test_s3 import client
+from tests.unit.fs.gateway.s3.served import http_request
 
 pytestmark = pytest.mark.acceptance
 
@@ -187,6 +188,48 @@ def test_object_locks_hold_after_failover_and_failback(sites):
     a.until_problem("run cfs failback")
     b.admin("failback")
     assert_locked(a)
+
+
+def test_a_narrowed_bucket_policy_outlasts_failover_and_failback(sites):
+    a, b = sites
+
+    def key_of(site: Site):
+        return json.loads((site.state / "admin/s3-key.json").read_text())
+
+    def publish(*names: str) -> None:
+        resources = [f"arn:aws:s3:::site/{name}" for name in names]
+        rule = {
+            "Effect": "Allow",
+            "Principal": "*",
+            "Action": "s3:GetObject",
+            "Resource": resources,
+        }
+        s3.put_bucket_policy(Bucket="site", Policy=json.dumps({"Statement": [rule]}))
+
+    def public(site: Site) -> list[str]:
+        url = key_of(site)["address"]
+        return [name for name in names if http_request(f"{url}/site/{name}")[0] == 200]
+
+    s3, names = client(key_of(a)), ("page", "draft")
+    s3.create_bucket(Bucket="site")
+    for name in names:
+        s3.put_object(Bucket="site", Key=name, Body=b"x")
+    publish(*names)
+    b.catch_up(a)
+    b.admin("site", "pause")
+    publish("page")
+    a.down()
+    assert "cfs admin review --done" in b.admin("failover", "site-b", "--accept-loss").stdout
+    assert "the policy of S3 bucket site" in b.admin("admin", "review").stdout
+    b.up()
+    until(lambda: not public(b), seconds=WAIT_S, what="the suspension of the policy")
+    client(key_of(b)).put_object(Bucket="site", Key="later", Body=b"x")
+    a.up()
+    a.until_problem("run cfs failback")
+    b.admin("failback")
+    assert "nothing waits" in b.admin("admin", "review").stdout
+    a.up()
+    assert public(a) == ["page"]
 
 
 def test_a_lost_primary_is_rebuilt_and_local_snapshots_outlast_its_keys(sites, tmp_path):
