@@ -1,6 +1,7 @@
-"""Parses HTTP request headers with h11 and writes response headers.
+"""Parses HTTP request headers and writes response headers.
 
-h11 handles the malformed requests that must not pass: folded lines, spaces before colons,
+A request in the plainest form is split here, several times faster than by h11. h11 parses all
+others, and handles the malformed requests that must not pass: folded lines, spaces before colons,
 conflicting lengths. It parses one header block at a time and never sees a body, which would cost
 three copies.
 """
@@ -32,6 +33,8 @@ _INVALID_IN_HEAD = re.compile(rb"[\0\v\f]|\r[^\n]")
 
 h11 also rejects them, but takes quadratic time after spaces.
 """
+_PLAIN = re.compile(r"([A-Z]++) (/[!-~]*+) HTTP/1\.1\r\n((?:[-0-9A-Za-z]++:[ -~]*+\r\n)++)\r\n")
+_PLAIN_LENGTH = re.compile(r"[0-9]{1,18}")
 _INVALID_IN_VALUE = re.compile(r"[\0\r\n]")
 
 
@@ -50,18 +53,10 @@ class Head:
         "query",
     )
 
-    def __init__(self, event: h11.Request) -> None:
-        """Take an HTTP request's line and headers from the h11 parser's event.
-
-        Raises BadRequest.
-        """
-        headers: dict[str, str] = {}
-        for raw_name, raw_value in event.headers:
-            name, value = raw_name.decode("ascii"), raw_value.decode("latin-1")
-            headers[name] = f"{headers[name]},{value}" if name in headers else value
+    def __init__(self, method: str, target: str, headers: dict[str, str], *, current: bool) -> None:
+        """Take the parts of a request; `current` means HTTP/1.1 or later. Raises BadRequest."""
         self.headers = headers
-        self.method = event.method.decode("ascii")
-        target = event.target.decode("ascii")
+        self.method = method
         if not target.startswith("/") and "://" in target:  # absolute form, as sent to a proxy
             try:
                 parts = urlsplit(target)
@@ -72,10 +67,10 @@ class Head:
         self.chunked = "transfer-encoding" in headers
         if self.chunked and "content-length" in headers:
             raise BadRequest(400, "a request cannot have both Content-Length and Transfer-Encoding")
-        if self.chunked and event.http_version < b"1.1":
+        if self.chunked and not current:
             raise BadRequest(400, "a chunked body needs HTTP/1.1")
         self.length = 0 if self.chunked else int(headers.get("content-length", 0))
-        self.current = event.http_version >= b"1.1"
+        self.current = current
         words = headers.get("connection", "").lower()
         self.close = not self.current or "close" in words
         self.expects = self.current and headers.get("expect", "").lower() == "100-continue"
@@ -94,28 +89,49 @@ def parse(data: bytearray) -> Head | None:
         raise BadRequest(431, f"the request headers exceed {HEAD_BYTES_MAX} bytes")
     if not terminator and (not data or data[:1].isalpha()):
         return None
-    if _INVALID_IN_HEAD.search(data, 0, size):
+    block = data[:size]
+    if (head := _parse_plain(block.decode("latin-1")) or _parse_any(bytes(block))) is not None:
+        del data[:size]
+    return head
+
+
+def _parse_plain(block: str) -> Head | None:
+    """Parse printable headers without repeats and chunks; return None for any others."""
+    if (match := _PLAIN.fullmatch(block)) is None:
+        return None
+    fields = [line.partition(":") for line in match[3].splitlines()]
+    headers = {name.lower(): value.strip() for name, _, value in fields}
+    if len(headers) < len(fields) or "host" not in headers or "transfer-encoding" in headers:
+        return None
+    if not _PLAIN_LENGTH.fullmatch(headers.get("content-length", "0")):
+        return None
+    return Head(match[1], match[2], headers, current=True)
+
+
+def _parse_any(block: bytes) -> Head | None:
+    if _INVALID_IN_HEAD.search(block):
         raise BadRequest(400, "invalid HTTP request: the headers contain a control character")
     reader = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES_MAX)
-    reader.receive_data(bytes(data[:size]))
+    reader.receive_data(block)
     try:
         event = reader.next_event()
     except h11.RemoteProtocolError as error:
         raise BadRequest(error.error_status_hint, f"invalid HTTP request: {error}") from None
     if not isinstance(event, h11.Request):
         return None
-    del data[:size]
-    return Head(event)
+    headers: dict[str, str] = {}
+    for raw_name, raw_value in event.headers:
+        name, value = raw_name.decode("ascii"), raw_value.decode("latin-1")
+        headers[name] = f"{headers[name]},{value}" if name in headers else value
+    method, target = event.method.decode("ascii"), event.target.decode("ascii")
+    return Head(method, target, headers, current=event.http_version >= b"1.1")
 
 
 def compose(status: int, headers: Mapping[str, str]) -> bytes:
     """Encode the status line and headers of an HTTP response."""
     lines = [_status_line(status), f"date: {_date(int(time.time()))}"]
-    for name, value in headers.items():
-        assert not _INVALID_IN_VALUE.search(name + value), (
-            f"header {name!r} contains a line break or NUL"
-        )
-        lines.append(f"{name}: {value}")
+    lines += [f"{name}: {value}" for name, value in headers.items()]
+    assert not _INVALID_IN_VALUE.search("".join(lines)), "a header contains a line break or NUL"
     lines.append("\r\n")
     return "\r\n".join(lines).encode("latin-1", "replace")
 

@@ -44,6 +44,32 @@ def test_fuzzed_headers_parse_or_raise_bad_request(data: bytes) -> None:
         head.parse(bytearray(data))
 
 
+def fields_of(parsed: head.Head) -> dict[str, object]:
+    return {name: getattr(parsed, name) for name in head.Head.__slots__}
+
+
+LINES = st.builds(
+    "{}:{}\r\n".format,
+    st.sampled_from(["Host", "host", "Content-Length", "transfer-encoding", "Expect", "x a"]),
+    st.sampled_from(["", " 3", "03 ", " 3, 3", "-1", "9" * 30, " chunked", "100-continue", "a: b"]),
+)
+
+
+@seeded
+@given(
+    spliced(BEGIN + b"Content-Length:  3 \r\nconnection: close\r\nx:\r\n\r\n")
+    | st.lists(LINES, max_size=4).map(lambda lines: BEGIN + "".join([*lines, "\r\n"]).encode())
+)
+@example(b"GET / HTTP/1.1\r\nx: no host\r\n\r\n")
+def test_the_short_parser_accepts_only_what_h11_reads_the_same(data: bytes) -> None:
+    if (plain := head._parse_plain(data.decode("latin-1"))) is not None:
+        assert fields_of(plain) == fields_of(head._parse_any(data))
+
+
+def test_the_short_parser_takes_an_ordinary_request() -> None:
+    assert head._parse_plain((BEGIN + b"Content-Length: 3\r\n\r\n").decode()).length == 3
+
+
 @pytest.mark.parametrize("end", [b"\0", b"\v", b"\f", b"\r", b"\rx", b"x", b""])
 @pytest.mark.parametrize("run", [b" ", b"\t", b"a ", b"\r\n ", b"\r\nx:"])
 def test_long_headers_parse_quickly(run: bytes, end: bytes) -> None:

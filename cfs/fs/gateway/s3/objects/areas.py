@@ -57,6 +57,10 @@ class Areas:
                 if annex is not None:
                     yield annex, route.rest(depth)
 
+    async def exist_on(self, bucket: Bucket, route: Route) -> bool:
+        """Return whether there is any hidden state directory along an object key's path."""
+        return bool([area async for area in self.on(bucket, route)])
+
     async def of(self, bucket: Bucket) -> AsyncIterator[Area]:
         """Yield the S3 gateway's hidden state directories at the top level of a bucket.
 

@@ -244,6 +244,8 @@ class Routes:
 
     async def child(self, parent: int, name: bytes, principal: Principal = GATEWAY) -> Attr | None:
         """Look up a directory entry; return None if it does not exist."""
+        if principal.caller is None and self.files.is_absent(parent, name):
+            return None
         try:
             return await self.files.lookup(parent, name, caller=principal.caller)
         except FsError as error:

@@ -128,7 +128,7 @@ class BucketConfiguration(msgspec.Struct, kw_only=True):
 
 _DEFAULTS = BucketConfiguration()
 _DECODERS = {
-    field.name: msgspec.json.Decoder(field.type)
+    PREFIX + field.name.encode(): (field.name, msgspec.json.Decoder(field.type))
     for field in msgspec.structs.fields(BucketConfiguration)
 }
 
@@ -140,9 +140,9 @@ async def read_settings(files: Files, ino: int) -> BucketConfiguration:
     """
     attributes = await files.listxattr(ino)
     settings = BucketConfiguration()
-    for name, decoder in _DECODERS.items():
-        if PREFIX + name.encode() in attributes:
-            value = await files.find_xattr(ino, PREFIX + name.encode())
+    for attribute, (name, decoder) in _DECODERS.items():
+        if attribute in attributes:
+            value = await files.find_xattr(ino, attribute)
             try:
                 if value is not None:
                     setattr(settings, name, decoder.decode(value))

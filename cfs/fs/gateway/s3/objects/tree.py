@@ -245,15 +245,23 @@ class Tree(Routes):
         Directories that the gateway created for the key are removed if they become empty.
         """
         route = await self.check_removable(bucket, key, file)
-        for hidden in await self._hidden(bucket, route):
+        has_areas = await self.areas.exist_on(bucket, route)
+        for hidden in await self._hidden(bucket, route) if has_areas else ():
             if hidden.dentry != file.dentry:  # it would take the place of the object
                 with suppress_errno(errno.EPERM):
                     route.check_removal(hidden.attr, bucket.principal.caller)
                     await self._remove(hidden)
         if not await self._remove(file):
             return False
-        await self.clean_up(bucket, key, deleted=True, emptied=True)
+        if has_areas or not await self._stays(route):
+            await self.clean_up(bucket, key, deleted=True, emptied=True)
         return True
+
+    async def _stays(self, route: Route) -> bool:
+        """Return whether the innermost directory of a key is far from being removed."""
+        with suppress_errno(errno.ENOENT):
+            return not route.dentries or (await self.files.getattr(route.guard.ino)).size > LEFT_MAX
+        return False
 
     async def _remove(self, file: ObjectFile) -> bool:
         try:

@@ -438,7 +438,8 @@ class Versions:
                 await self._tree.clean_up(bucket, key, deleted=True)  # see `leftovers`
                 return None
             with suppress_errno(errno.ENOENT):
-                await self._tree.check_removable(bucket, key, file)
+                if condition is not None or versioning:  # the removal itself checks again
+                    await self._tree.check_removable(bucket, key, file)
                 if condition is not None:
                     await condition(file)
                 if versioning and stat.S_ISREG(file.attr.mode):

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
-from email.utils import formatdate
 from functools import lru_cache
+from wsgiref.handlers import format_date_time
 
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.scalars import read_http_date
@@ -96,7 +96,7 @@ def _failed(condition: str) -> S3Error:
 
 def http_date(mtime_ns: int) -> str:
     """Format a timestamp as an HTTP date."""
-    return formatdate(mtime_ns // 1_000_000_000, usegmt=True)
+    return format_date_time(mtime_ns // 1_000_000_000)
 
 
 def xml_date(mtime_ns: int, *, exact: bool = False) -> str:

@@ -72,8 +72,7 @@ def test_a_request_in_a_contended_folder_reads_it_once_and_recalls_nothing(serve
 
         assert calls("put_object") == ["meta.lookup", "Store"]
         assert calls("head_object") == ["meta.lookup"]
-        after = [] if folder else ["meta.lookup"]  # for the bucket's hidden directories
-        assert calls("delete_object") == ["meta.lookup", "Unlink", *after]
+        assert calls("delete_object") == ["meta.lookup", "Unlink"]
     assert [gateway.recalls_received for gateway in gateways] == recalls
 
 
