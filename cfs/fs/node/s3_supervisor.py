@@ -39,7 +39,7 @@ CORES_MIN = 4
 DEFAULT_COUNT_MAX = 8
 """The most processes by default; their small requests already occupy a metadata process."""
 PROCESS_BYTES = 256 << 20
-"""The memory of a busy process besides its read cache and its dirty data."""
+"""The memory of a busy process besides its read cache, its dirty data, and buffers as large."""
 MEMORY_SHARE = 0.25
 """The share of the memory that the processes may take by default."""
 DUE_POLL_S = 5.0
@@ -48,7 +48,7 @@ DUE_POLL_S = 5.0
 def default_count(section: ClientSection) -> int:
     """Return the number of S3 processes that the usable cores and memory allow."""
     cores = int(usable_cores())
-    each = PROCESS_BYTES + section.cache_bytes + section.dirty_bytes
+    each = PROCESS_BYTES + 2 * (section.cache_bytes + section.dirty_bytes)
     fitting = int(usable_memory_bytes() * MEMORY_SHARE / each)
     return 1 if cores < CORES_MIN else max(1, min(cores, fitting, DEFAULT_COUNT_MAX))
 

@@ -34,7 +34,7 @@ def machine(monkeypatch, tmp_path):
 
 @pytest.mark.parametrize(
     ("cores", "memory_gib", "count"),
-    [(1, 64, 1), (3, 64, 1), (4, 1, 1), (4, 4, 2), (4, 16, 4), (64, 8, 5), (64, 256, 8)],
+    [(1, 64, 1), (3, 64, 1), (4, 1, 1), (4, 4, 2), (4, 16, 4), (64, 10, 5), (64, 256, 8)],
 )
 def test_it_follows_the_cores_and_the_memory(machine, cores, memory_gib, count):
     machine(cores, memory_gib)
@@ -42,7 +42,7 @@ def test_it_follows_the_cores_and_the_memory(machine, cores, memory_gib, count):
 
 
 def test_large_caches_leave_room_for_fewer_processes(machine):
-    machine(16, 16)
+    machine(16, 32)
     assert s3_supervisor.default_count(ClientSection(cache_bytes=GIB)) == 3
 
 
@@ -53,12 +53,12 @@ def test_large_caches_leave_room_for_fewer_processes(machine):
         (V2, {"a/b/cpu.max": "550000 100000"}, 5),
         (V2, {"a/b/cpu.max": "max 100000", "a/cpu.max": "200000 100000"}, 1),
         (V2, {"cpu.max": "50000 100000"}, 1),
-        (V2, {"a/memory.max": 3 * GIB}, 2),
+        (V2, {"a/memory.max": 5 * GIB}, 2),
         (V2, {"a/b/memory.high": GIB}, 1),
         (V2, {"other/cpu.max": "100000 100000"}, 8),
         (V1, {"cpu/a/b/cpu.cfs_quota_us": -1, **PERIOD}, 8),
         (V1, {"cpu/a/b/cpu.cfs_quota_us": 400000, **PERIOD}, 4),
-        (V1, {"memory/memory.limit_in_bytes": 3 * GIB}, 2),
+        (V1, {"memory/memory.limit_in_bytes": 5 * GIB}, 2),
     ],
 )
 def test_it_keeps_to_the_limits_of_the_control_groups(machine, groups, files, count):
