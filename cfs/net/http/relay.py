@@ -68,15 +68,15 @@ class _Link(Generic[_Message]):
     async def run(self, receive: Callable[[_Message], None]) -> None:
         """Exchange messages until the other end is closed."""
         unread = bytearray()
-        with suppress(trio.BrokenResourceError):
-            async with self._stream, open_tasks() as tasks:
-                tasks.start_soon(self._write)
+        async with self._stream, open_tasks() as tasks:
+            tasks.start_soon(self._write)
+            with suppress(trio.BrokenResourceError):  # its process has died with unread messages
                 while data := await self._stream.receive_some(_READ_BYTES):
                     unread += data
                     while len(unread) >= (end := _end_of_message(unread)):
                         receive(self._decoder.decode(unread[_LENGTH_BYTES:end]))
                         del unread[:end]
-                tasks.cancel_scope.cancel()
+            tasks.cancel_scope.cancel()
 
     async def _write(self) -> None:
         with suppress(trio.BrokenResourceError):  # the reader notices it too

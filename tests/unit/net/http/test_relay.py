@@ -101,6 +101,14 @@ def test_the_requests_of_a_process_end_with_it():
     trio.run(main)
 
 
+def test_a_process_that_dies_with_an_unread_response_ends_only_its_link():
+    ours, theirs = socket.socketpair()
+    ours.send(b"unread")
+    theirs.close()  # which resets the connection
+    trio.run(relay.serve_relayed, ours, None)
+    assert ours.fileno() == -1
+
+
 @pytest.mark.parametrize(
     ("sent", "is_relayed"),
     [
