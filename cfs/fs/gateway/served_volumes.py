@@ -25,6 +25,7 @@ class ServedVolumes:
         self._fetch = fetch
         self._epoch = 0
         self._by_number: dict[int, Volume] = {}
+        self._in_use: set[int] = set()
         self._reloads = Reloads(self._load)
 
     def adopt(self, files: Files) -> None:
@@ -39,9 +40,14 @@ class ServedVolumes:
         return self._by_number.get(number)
 
     async def learn(self, numbers: Iterable[int]) -> None:
-        """Fetch the table if one of these volumes may be newer than it. Raises CfsError."""
-        if any(number and number not in self._by_number for number in numbers):
+        """Fetch the table if one of these volumes may be newer than it. Raises CfsError.
+
+        A new volume gets its limits in a second step, so its first use always fetches the table.
+        """
+        wanted = set(filter(None, numbers))
+        if not wanted <= self._in_use:
             await self._reloads.reload()
+            self._in_use |= wanted & self._by_number.keys()
 
     async def follow(self, epoch: Callable[[], int]) -> None:
         """Fetch the table whenever the cluster map announces a change, until cancelled."""
@@ -64,4 +70,5 @@ class ServedVolumes:
         table = await self._fetch()
         self._epoch = table.epoch
         self._by_number = {v.number: v for v in table.volumes if v.phase == Phase.READY}
+        self._in_use &= self._by_number.keys()
         self.rates.set_limits({n: volume.limits for n, volume in self._by_number.items()})
