@@ -78,9 +78,9 @@ def refs_of(segment, ids):
     return [ChunkRef(chunk_id=each, segment=segment, **form, **sizes, **more) for each in ids]
 
 
-def entry_at(volume, offset, length):
+def entry_at(log_file, offset, length):
     sizes = dict.fromkeys(("segment_length", "raw_bytes", "sealed_bytes"), SEGMENT_BYTES)
-    place = {"volume": volume, "offset": offset, "payload_length": length}
+    place = {"log_file": log_file, "offset": offset, "payload_length": length}
     return FragmentEntry(
         **place, **sizes, data=1, parity=0, written_ns=1, block_crcs=bytes(length >> 14)
     )
@@ -98,8 +98,8 @@ def fill(path, gib, data, parity):
     rng, length = random.Random(1), SEGMENT_BYTES // data
     for number in range(gib * GIB // length):
         segment = make_segment_id(1000 + number % WRITERS, number)
-        volume, offset = divmod(number * length, GIB)
-        disk.index.insert(segment, 0, entry_at(volume + 1, offset, length))
+        log_file, offset = divmod(number * length, GIB)
+        disk.index.insert(segment, 0, entry_at(log_file + 1, offset, length))
         count = int(CHUNKS / (data + parity) + rng.random())
         disk.dedupe.publish(refs_of(segment, [rng.randbytes(32) for _ in range(count)]))
         if disk.dedupe.is_crowded:
@@ -255,8 +255,8 @@ def fill_for_start(path):
     """Give a disk what a start reads of 20 TB in fragments of 1 MiB, but no entries for them."""
     disk, close = open_disk(path)
     index, rng, each = disk.index, random.Random(1), presence.BLOCK_FRAGMENTS_MAX // 2
-    for volume in range(1, FULL_FILES):
-        index.pairs.pending[b"V" + volume.to_bytes(4)] = (1024).to_bytes(4) + GIB.to_bytes(8) * 3
+    for log_file in range(1, FULL_FILES):
+        index.pairs.pending[b"V" + log_file.to_bytes(4)] = (1024).to_bytes(4) + GIB.to_bytes(8) * 3
     starts = [b"", *(make_segment_id(1, n) for n in range(1, (FULL_FILES - 1) * 1024 // each))]
     rng.shuffle(starts)  # so that their pages are scattered, as they are among the entries
     for start in starts:

@@ -128,7 +128,7 @@ class DeviceEvents:
     failed: list[int]
     requests: list[bytes]
     wanted: list[tuple[int, int]]
-    turn_ended: bool
+    shift_ended: bool
 
 @final
 class Device:
@@ -142,17 +142,17 @@ class Device:
 
         The reply stops at `end`, the file's size; without that, it is never short.
         """
-    def take_turn(self) -> None:
-        """Read the device until `events` reports the end of the turn."""
+    def begin_shift(self) -> None:
+        """Read the device until `events` reports the end of the shift."""
     def take_writes(
         self, model: bytes, grant: tuple[int, int, float, float], head: memoryview, area: memoryview
     ) -> Intake:
-        """Take the turn for the writes of an `intake.Grant` whose heads are like `model`.
+        """Begin a shift for the writes of an `intake.Grant` whose heads are like `model`.
 
         Each head goes to `head`, and the data fills `area`. Use neither until `Intake.finish`.
         """
     def recall(self) -> None:
-        """End the turn, and signal `fileno` when no read is in flight any more."""
+        """End the shift, and signal `fileno` when no read is in flight any more."""
     def events(self) -> DeviceEvents: ...
     def fileno(self) -> int: ...
     def in_flight(self) -> int: ...
@@ -189,7 +189,7 @@ class Server:
         """Serve a duplicate of an accepted socket. Raises OSError above the limits."""
     def lookups(self) -> list[Lookup]:
         """Take the connections' questions for the position of a fragment."""
-    def found(self, lookup: Lookup, volume: str, at: int, length: int) -> None:
+    def found(self, lookup: Lookup, log_file: str, at: int, length: int) -> None:
         """Answer with the file, offset and length of the fragment's payload."""
     def puts_fileno(self) -> int:
         """Return a descriptor that is readable while there are `puts`."""

@@ -1,12 +1,12 @@
-//! Answers FUSE READ requests from lent tables, taking turns with Python at /dev/fuse.
+//! Answers FUSE READ requests from lent tables, alternating with Python at /dev/fuse.
 //!
 //! One thread at a time reads the device, which keeps requests in order. Python reads it by default
-//! and offers each READ. During a run of reads it gives the engine the turn, and one pool thread,
+//! and offers each READ. During a run of reads it gives the engine a shift, and one pool thread,
 //! the leader, reads the device. The first request that the leader cannot serve goes to Python
-//! together with the turn.
+//! together with the shift.
 //!
-//! The leader serves a small read itself, and leaves the turn on `Standby` while it fetches.
-//! During a run of large writes, the turn goes to an `Intake` instead.
+//! The leader serves a small read itself, and leaves the shift on `Standby` while it fetches.
+//! During a run of large writes, the shift goes to an `Intake` instead.
 #![forbid(unsafe_code)]
 
 use std::fs::File;
@@ -41,8 +41,8 @@ const SMALL_BYTES: u64 = 128 << 10;
 /// A reply is a single writev(2), which takes at most 1,024 buffers.
 const EXTENTS_MAX: usize = 512;
 const IN_FLIGHT_MAX: usize = 256;
-/// The leader returns an unused turn after this time.
-const TURN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The leader returns an unused shift after this time.
+const SHIFT_TIMEOUT: Duration = Duration::from_secs(1);
 /// This many native reads cost about as much as one in Python, for which prefetching is tuned.
 const SAMPLE_INTERVAL: usize = 16;
 const SAMPLES_MAX: usize = 1024;
@@ -56,7 +56,7 @@ pub enum Event {
     Failed(u64),
     /// Readahead approaches this inode and offset, which is not lent.
     Wanted(u64, u64),
-    TurnEnded,
+    ShiftEnded,
 }
 
 pub struct ReadRequest {
@@ -166,9 +166,9 @@ impl Drop for Job {
 }
 
 /// The right to read the device. Dropping it returns it to Python.
-struct Turn(Arc<Device>);
+struct Shift(Arc<Device>);
 
-impl Turn {
+impl Shift {
     fn appoint_leader(self) {
         let device = self.0.clone();
         let _ = device.reader.pool.run_first(move || self.lead());
@@ -184,14 +184,14 @@ impl Turn {
         let device = self.0.clone();
         let Device { standby, reader, .. } = &*device;
         let mut next = Some(self);
-        while let Some(turn) = next.take() {
+        while let Some(shift) = next.take() {
             let Some(job) = device.next_job() else { return };
             if job.request.size() > SMALL_BYTES || !reader.pool.has_capacity() {
                 job.start();
-                next = Some(turn);
+                next = Some(shift);
                 continue;
             }
-            if !standby.leave(turn) {
+            if !standby.leave(shift) {
                 let device = device.clone();
                 let _ = reader.pool.run_first(move || _ = device.standby.follow().map(Self::lead));
             }
@@ -202,9 +202,9 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for Shift {
     fn drop(&mut self) {
-        self.0.events.post(Event::TurnEnded);
+        self.0.events.post(Event::ShiftEnded);
     }
 }
 
@@ -212,7 +212,7 @@ impl Drop for Turn {
 pub struct Device {
     pub events: Events<Event>,
     file: File,
-    standby: Standby<Turn>,
+    standby: Standby<Shift>,
     reader: Arc<Reader>,
     latency_bounds_s: Vec<f64>,
     inbox: Mutex<Vec<u8>>,
@@ -244,26 +244,26 @@ impl Device {
         self.accept(message, end).map(Job::start).is_some()
     }
 
-    /// Read the device until `Event::TurnEnded`.
-    pub fn take_turn(self: &Arc<Self>) {
+    /// Read the device until `Event::ShiftEnded`.
+    pub fn begin_shift(self: &Arc<Self>) {
         if self.recalled.swap(false, SeqCst) {
             self.recall_signal.clear();
         }
-        let turn = Turn(self.clone());
+        let shift = Shift(self.clone());
         if self.reader.pool.has_capacity() {
-            turn.appoint_leader();
+            shift.appoint_leader();
         }
     }
 
-    /// Let an intake read the device until `Event::TurnEnded`.
+    /// Let an intake read the device until `Event::ShiftEnded`.
     pub fn take_writes(self: &Arc<Self>, intake: Arc<Intake>) {
-        let turn = Turn(self.clone());
+        let shift = Shift(self.clone());
         if self.reader.pool.has_capacity() {
-            let _ = self.reader.pool.run_first(move || turn.receive(&intake));
+            let _ = self.reader.pool.run_first(move || shift.receive(&intake));
         }
     }
 
-    /// End the turn, and wake Python when the last read in flight has finished.
+    /// End the shift, and wake Python when the last read in flight has finished.
     pub fn recall(&self) {
         self.recalled.store(true, SeqCst);
         self.recall_signal.set();
@@ -293,7 +293,7 @@ impl Device {
         Some(Job { device, request, table, extents, ahead, began, outcome: Outcome::Failed })
     }
 
-    /// Wait for the next request. `None` ends the turn; Python then meets any device error itself.
+    /// Wait for the next request. `None` ends the shift; Python then meets any device error itself.
     fn next_job(self: &Arc<Self>) -> Option<Job> {
         let mut inbox = self.inbox.lock();
         let began = Instant::now();
@@ -310,7 +310,8 @@ impl Device {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     let device = PollFd::new(&self.file, PollFlags::IN);
                     let recall = PollFd::new(&self.recall_signal, PollFlags::IN);
-                    poll(&mut [device, recall], TURN_TIMEOUT.checked_sub(began.elapsed())?).ok()?;
+                    poll(&mut [device, recall], SHIFT_TIMEOUT.checked_sub(began.elapsed())?)
+                        .ok()?;
                 }
                 _ => break,
             }

@@ -158,7 +158,7 @@ class Storage:
     def damage(self, index):
         disk = self.services[self.members[index]].committers()[0].disk
         _, entry = disk.find(self.segment, index)
-        with open(disk.volume_path(entry.volume), "r+b") as volume:  # noqa: PTH123
+        with open(disk.log_path(entry.log_file), "r+b") as volume:  # noqa: PTH123
             volume.seek(entry.payload_at)
             volume.write(bytes(entry.payload_length))
 

@@ -366,13 +366,13 @@ def test_a_failed_read_comes_back_and_further_ones_are_declined(run):
     run(test)
 
 
-def test_the_turn_ends_at_the_first_other_request(run):
+def test_the_shift_ends_at_the_first_other_request(run):
     async def test(storage):
         with lent(storage, [Extent(offset=0, length=len(DATA))]) as (_, device, kernel):
             write = fuse_read(0, 3, opcode=16) + b"new"
             for request in (fuse_read(0, 10), write, fuse_read(0, 10)):
                 await kernel.send(request)
-            device.take_turn()
+            device.begin_shift()
             assert await returned(device) == [write]
             assert len(await kernel.recv(100)) == 26
             assert not kernel.is_readable()
@@ -386,7 +386,7 @@ def test_a_request_does_not_wait_for_a_stalled_read(run):
             write = fuse_read(0, 3, opcode=16) + b"new"
             for request in (fuse_read(0, 10), write):
                 await kernel.send(request)
-            device.take_turn()
+            device.begin_shift()
             # Blocking this thread stalls the nodes. The read comes back when it times out.
             while not (requests := device.events().requests):
                 assert select.select([device], [], [], TIMEOUT_S)[0]
@@ -432,7 +432,7 @@ def test_a_panic_returns_one_fuse_request_and_the_next_is_answered(run):
             with panicking("fetch"):
                 for _ in range(2):
                     await kernel.send(fuse_read(0, 10))
-                device.take_turn()
+                device.begin_shift()
                 assert await returned(device) == [fuse_read(0, 10)]
             assert await kernel.recv(100) == struct.pack("=IiQ", 26, 0, 2) + bytes(10)
 

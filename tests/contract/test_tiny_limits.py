@@ -41,7 +41,7 @@ def test_concurrent_writes_reads_and_deletions(tmp_path, monkeypatch, request, p
 
     async def test(storage):
         for service in storage.services.values():
-            service.committers()[0].disk.log.volume_bytes_max = 1 << 16
+            service.committers()[0].disk.log.file_bytes_max = 1 << 16
         sender_of(storage, path)
         disk = DiskCache(CacheDirectory(tmp_path / "cache", CLUSTER, 2 << 20))
         await disk.start(storage.nursery)

@@ -83,8 +83,10 @@ async def send_and_compare(storage, sender, chunks=CHUNKS):
 
 def check_record(disk, segment, index, fragment):
     _, entry = disk.find(segment, index)
-    stored = Path(disk.volume_path(entry.volume)).read_bytes()[entry.offset :][: entry.span]
-    header = record.decode_header(stored, record.place_of(disk.disk_id, entry.volume, entry.offset))
+    stored = Path(disk.log_path(entry.log_file)).read_bytes()[entry.offset :][: entry.span]
+    header = record.decode_header(
+        stored, record.place_of(disk.disk_id, entry.log_file, entry.offset)
+    )
     assert header.block_crcs == record.checksum_blocks(fragment)
     assert stored[header.payload_start :] == fragment + bytes(header.span - header.length)
 

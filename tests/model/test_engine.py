@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from cfs.core.errors import CfsError, NoSpace
 from cfs.core.levels import LARGE_DISKS, newest
-from cfs.fs.store import engine, open_files, presence, reclaim, recovery, tidying, volume
+from cfs.fs.store import engine, fragment_log, open_files, presence, reclaim, recovery, tidying
 from cfs.fs.store import index as fragment_index
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.jobs import Delete
@@ -41,9 +41,9 @@ LIMITS = {
     (tidying, "SPARSE_DIVISOR"): (1, 2),
     (tidying, "STEP_BYTES"): (8192, 1 << 20),
     (tidying, "STEP_FRAGMENTS"): (1, 256),
-    (volume, "CACHE_BYTES"): (0, 1 << 20),
-    (volume, "_RUN_BYTES"): (4096, 4 << 20),
-    (volume, "MEASURED_FILES_MAX"): (1, 32),
+    (fragment_log, "CACHE_BYTES"): (0, 1 << 20),
+    (fragment_log, "_RUN_BYTES"): (4096, 4 << 20),
+    (fragment_log, "MEASURED_FILES_MAX"): (1, 32),
 }
 
 
@@ -53,7 +53,7 @@ class Model:
     def __init__(self, seed: int) -> None:
         self.chance = random.Random(seed)
         level = self.chance.choice([LARGE_DISKS - 1, LARGE_DISKS - 1, newest()])
-        self.rig = Rig(capacity=600_000, reserve=40_000, volume=150_000, level=level)
+        self.rig = Rig(capacity=600_000, reserve=40_000, file_bytes=150_000, level=level)
         self.possible: dict[tuple[int, int], set[bytes | None]] = {}
         self.disk: Disk = self.rig.open()
         self.ghosts: dict[tuple[int, int], set[bytes]] = {}
@@ -171,7 +171,7 @@ class Model:
         total = self.disk.counts().total
         assert total.fragments == len(rows)
         walked = [row[1:] for row in self.disk.walk(b"", 1 << 30)]
-        in_log = sorted(rows, key=lambda row: (row[2].volume, row[2].offset))
+        in_log = sorted(rows, key=lambda row: (row[2].log_file, row[2].offset))
         assert walked == (in_log if self.disk.index.is_ordered else rows)
         assert all(self.disk.peek(*row[:2]) in (None, row[1:]) for row in rows)
         if self.disk.index.is_covered:

@@ -11,7 +11,7 @@ from cfs.core.api.snapshots import LOCAL
 from cfs.core.errors import FsError, Refused
 from cfs.core.ids import ROOT_INO
 from cfs.core.kv import MemoryStore, prefix_end
-from cfs.core.meta import history, keys, local_snapshots, mirror, read
+from cfs.core.meta import history, keys, local_snapshots, read, secondary
 from cfs.core.meta.commands import (
     ApplyStaged,
     Command,
@@ -62,7 +62,7 @@ LOCALLY = {"take_local": 2, "drop_local": 1}
 @pytest.fixture(autouse=True)
 def _small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local_snapshots, "STEP_RECORDS", 5)
-    monkeypatch.setattr(mirror, "EVICT_PAGES", 2)
+    monkeypatch.setattr(secondary, "EVICT_PAGES", 2)
 
 
 def scan(world: World, step: Callable[[bytes], Command]) -> int:

@@ -70,7 +70,7 @@ from cfs.fs.meta.transactions import plan
 from cfs.fs.root.sites.source import Source
 from cfs.fs.root.storage.segments.collector import Collector
 from cfs.fs.root.storage.segments.compactor import Compactor
-from cfs.fs.store.volume import VolumeLog
+from cfs.fs.store.fragment_log import FragmentLog
 from tests.sim import next_version
 from tests.sim.engine import CURRENT
 
@@ -718,7 +718,7 @@ def lock_shard_not_awaited() -> None:
     finds="data is not stored",
 )
 def fragment_not_synced() -> None:
-    VolumeLog.sync = lambda self, volume=None: None  # type: ignore[method-assign]
+    FragmentLog.sync = lambda self, log_file=None: None  # type: ignore[method-assign]
 
 
 @bug(

@@ -70,7 +70,7 @@ class Workload:
 
 async def _run(clock: Any) -> dict[str, float]:
     rig = Rig("lan", SHAPE, clock, tracing(clock, show=False))
-    near, far = (Workload(f"{rig.ledger.top}/{name}") for name in ("near", "far"))
+    near, far = (Workload(f"{rig.oracle.top}/{name}") for name in ("near", "far"))
     async with rig.running():
         for workload, one_way_s in ((near, NEAR_S), (far, NEAR_S + ROUND_TRIP_S / 2)):
             rig.network.base_s, rig.network.jitter_s = one_way_s, 0.0

@@ -257,7 +257,7 @@ async def report_damage(scene: Scene, name: str) -> None:
     """Damage every fragment of a node, and have that found but not repaired."""
     machine = scene.cluster.machines[name]
     for _, _, entry in machine.node.service.committers()[0].disk.after(b"", 0, 100):
-        machine.disk.flip(f"{entry.volume:08d}.volume", entry.payload_at + 100)
+        machine.disk.flip(f"{entry.log_file:08d}.volume", entry.payload_at + 100)
     await scene.do("job_start", kind="scrub", spec={"repair": False})
     await trio.sleep(2 * examiner.REVIEW_S)
     assert {where.split()[0] for where in await open_findings(scene)} == {name}

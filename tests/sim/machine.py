@@ -23,8 +23,8 @@ from cfs.core.api.volumes import DEFAULT_SCOPE
 from cfs.core.errors import CfsError
 from cfs.fs.meta.log.log_owner import NOTE_NAME
 from cfs.fs.node.configuration import ClientSection, Configuration, MetaSection, StorageSection
-from cfs.fs.store.ledger import FILE_NAME as DISKS
-from cfs.fs.store.ledger import Ledger
+from cfs.fs.store.disk_list import FILE_NAME as DISKS
+from cfs.fs.store.disk_list import DiskList
 from tests.sim.buckets import SimBuckets
 from tests.sim.clocks import Monotonic, SimWall
 from tests.sim.disks import Pairs, ProcessDirectory, SimDisk, SimStore
@@ -416,8 +416,8 @@ class Machine:
 
     def replace_disk(self) -> None:
         """Declare a simulated node's old disk lost, as `cfs node replace-disk` does."""
-        ledger = Ledger(MemoryNote(self.notes, DISKS), self.name)
-        ledger.write(structs.replace(disk, given_up=True) for disk in ledger.read() or ())
+        disk_list = DiskList(MemoryNote(self.notes, DISKS), self.name)
+        disk_list.write(structs.replace(disk, given_up=True) for disk in disk_list.read() or ())
         self.swapped = False
 
     def replace_failed_disks(self) -> None:
@@ -432,8 +432,10 @@ class Machine:
                     SimDisk(f"{path}.{self.lives}", capacity=disk.capacity),
                     Pairs(),
                 )
-        ledger = Ledger(MemoryNote(self.notes, DISKS), self.name)
-        ledger.write(structs.replace(d, given_up=d.path in failed) for d in ledger.read() or ())
+        disk_list = DiskList(MemoryNote(self.notes, DISKS), self.name)
+        disk_list.write(
+            structs.replace(d, given_up=d.path in failed) for d in disk_list.read() or ()
+        )
 
     def empty(self) -> None:
         """Discard a metadata node's log and state."""

@@ -33,7 +33,7 @@ import trio
 from cfs.core.api.cluster import Profile
 from cfs.core.errors import CfsError, FsError
 from cfs.core.ids import ROOT_INO
-from cfs.core.meta import mirror, read
+from cfs.core.meta import read, secondary
 from cfs.core.meta.records import INODE
 from cfs.core.root import commands
 from cfs.core.root.sites import SiteRole, read_site
@@ -680,5 +680,5 @@ def _shared(state: Any) -> dict[bytes, bytes]:
     return {
         key: value
         for key, value in state.scan(b"\0", b"\xff")
-        if key[0] in mirror.SHARED and key[:1] not in (b"e", b"m") and key[:2] != b"he"
+        if key[0] in secondary.SHARED and key[:1] not in (b"e", b"m") and key[:2] != b"he"
     }

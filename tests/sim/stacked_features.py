@@ -101,12 +101,12 @@ async def classes_and_tiering(rig: Rig) -> None:
         disks = [committer.disk.name]
         await site.command("disks_label", node=machine.name, disks=disks, disk_class="nvme")
     await site.command("class_create", name="fast", disks="nvme", profile=[1, parity])
-    rig.require(await site.job("class_assign", path=rig.ledger.top, name="fast"), "not assigned")
+    rig.require(await site.job("class_assign", path=rig.oracle.top, name="fast"), "not assigned")
     await write(rig)
     await protected(rig)
     await steps.add_tier(rig, site)
     for command in ("tier_evict", "tier_recall", "tier_evict"):
-        rig.require(await site.job(command, path=rig.ledger.top), f"{command} failed")
+        rig.require(await site.job(command, path=rig.oracle.top), f"{command} failed")
         await protected(rig)
     rig.require(rig.objects(f"{site.tier}segments/"), "nothing was evicted")
     rig.require(await steps.remove_tier(rig), "the tier is not removed")
@@ -128,7 +128,7 @@ async def backups(rig: Rig) -> None:
     site = rig.new_site("new.", rig.shape)
     await site.start(rig.nursery)
     command = await site.backup("restore", "--master-key", MASTER_KEY)
-    live, _ = await survey.of_site(site, rig.ledger)
+    live, _ = await survey.of_site(site, rig.oracle)
     files = {path: tuple(blocks) for path, blocks in live.items()}
     rig.require(not command.code and files == rig.promises.live, f"restored: {command.lines}")
     await protected(rig, site)

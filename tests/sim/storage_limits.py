@@ -19,7 +19,7 @@ TINY = {
     "presence": {"BLOCK_FRAGMENTS_MAX": (4, 16)},
     "recovery": {"PENDING_MAX": (8, 64)},
     "tidying": {"SPARE_FILES": (-100, 0), "STEP_FRAGMENTS": (2, 16)},
-    "volume": {"CACHE_BYTES": (0, 1 << 16), "MEASURED_FILES_MAX": (2, 8)},
+    "fragment_log": {"CACHE_BYTES": (0, 1 << 16), "MEASURED_FILES_MAX": (2, 8)},
 }
 LOG_FILE_BYTES = (64 << 10, 256 << 10)
 
@@ -34,4 +34,4 @@ def shrink_storage_limits(rng: random.Random) -> None:
             assert hasattr(module, limit), limit
             setattr(module, limit, rng.choice(values))
     opener = THIS.module("cfs.fs.store.opener")
-    opener.Disk = partial(opener.Disk, volume_bytes_max=rng.choice(LOG_FILE_BYTES))
+    opener.Disk = partial(opener.Disk, file_bytes_max=rng.choice(LOG_FILE_BYTES))

@@ -112,7 +112,7 @@ class Wan:
         self.round_trips[name] = round(seconds / ROUND_TRIP_S)
 
     async def _write(self, name: str, size: int, files: Any, *, sync: bool = True) -> None:
-        path = f"{self._rig.ledger.top}/{name}"
+        path = f"{self._rig.oracle.top}/{name}"
         self._written[path] = self._rng.randbytes(size)
         await files.write_file(path, self._written[path], sync=sync)
 
@@ -120,7 +120,7 @@ class Wan:
         """Write to all directories at once, so that their files alternate within segments."""
 
         async def fill(directory: int) -> None:
-            await files.make_directories(f"{self._rig.ledger.top}/d{directory}")
+            await files.make_directories(f"{self._rig.oracle.top}/d{directory}")
             for number in range(count):
                 await self._write(f"d{directory}/{stem}{number}", SMALL_BYTES, files, sync=False)
 
@@ -129,7 +129,7 @@ class Wan:
 
     async def _scattered(self, files: Any) -> None:
         """Overwrite 40 places of the large file, and then every second one again."""
-        path = f"{self._rig.ledger.top}/large"
+        path = f"{self._rig.oracle.top}/large"
         data = bytearray(self._written[path])
         handle = await files.open((await files.walk(path)).ino, os.O_WRONLY)
         for step in (400_000, 800_000):

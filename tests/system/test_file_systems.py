@@ -51,7 +51,7 @@ def free(top):
 
 def tidy(disk):
     """Run a disk's upkeep; return how many fragments it has written again."""
-    disk.log.volume_bytes_max = FILE_BYTES
+    disk.log.file_bytes_max = FILE_BYTES
     puncher, compactor, moved = HolePuncher(disk), Compactor(disk), 0
     for _ in range(COUNT):
         puncher.step()
@@ -62,7 +62,7 @@ def tidy(disk):
 
 
 def fill(disk):
-    disk.log.volume_bytes_max = FILE_BYTES
+    disk.log.file_bytes_max = FILE_BYTES
     for first in range(0, COUNT, 10):
         store(disk, *(make_put(n, noise(n, BYTES)) for n in range(first, first + 10)))
     store(disk, make_put(COUNT + 1, noise(0, BYTES)))  # begins the next file
@@ -103,7 +103,7 @@ def test_files_index_and_space_follow_the_data_after_twenty_fills(top):
     count, index_bytes, before = 400, [], free(top)
     for first in range(0, 20 * count, count):
         with closing(open_real(top / "disk", 9)) as disk:
-            disk.log.volume_bytes_max = FILE_BYTES
+            disk.log.file_bytes_max = FILE_BYTES
             for start in range(first, first + count, 100):  # a file each
                 store(disk, *(make_put(n, noise(n, 50_000)) for n in range(start, start + 100)))
             disk.dedupe.publish([ref(n, n) for n in range(first, first + count)])

@@ -603,7 +603,7 @@ def draw_numbers(path, drawn, done):
 
 
 @pytest.mark.acceptance
-def test_mounts_that_take_turns_with_a_lock_survive_kills(mount):
+def test_mounts_that_begin_shifts_with_a_lock_survive_kills(mount):
     killed, spared, done = [], [], []
 
     def await_progress():

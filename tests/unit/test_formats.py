@@ -58,7 +58,7 @@ from cfs.fs.root.provisioning.grants import GRANTS
 from cfs.fs.root.runtime.vault import Vault
 from cfs.fs.root.storage.segments.retained import KEPT
 from cfs.fs.root.storage.tier import settings as tier_settings
-from cfs.fs.store import identity, index, last_state, ledger
+from cfs.fs.store import disk_list, identity, index, last_state
 from cfs.fs.store.dedupe import table as dedupe_table
 from cfs.fs.store.tier.objects import decode_owner
 from cfs.net import frame, hello, token, wrapping
@@ -317,9 +317,9 @@ SPECIMENS = {
         lambda data: decode_owner(data, "the bucket"),
     ),
     "cfs.fs.store.last_state": (lambda: with_check(b"\x02" + bytes(20)), last_state.decode_file),
-    "cfs.fs.store.ledger": (
+    "cfs.fs.store.disk_list": (
         lambda: json(format=2, disks={}),
-        lambda data: ledger.Ledger(Memory("note", data), "/node").read(),
+        lambda data: disk_list.DiskList(Memory("note", data), "/node").read(),
     ),
     "cfs.net.frame": (
         lambda: framed(b"CFS\x02" + bytes(frame.encode(1))[4:36]),

@@ -124,7 +124,7 @@ def imported(node: ast.AST, *, types: bool) -> set[str]:
 
 
 PARTS = {
-    "cfs.core.meta.draft": ("ledger", "local_snapshots", "quota", "versions"),
+    "cfs.core.meta.draft": ("local_snapshots", "quota", "usage_changes", "versions"),
     "cfs.fs.client.buffers.file": ("inode",),
     "cfs.fs.meta.replicas.host": ("group", "transfer"),
     "cfs.net.peer": ("handlers", "serving"),

@@ -35,10 +35,10 @@ from cfs.fs.node.configuration import FILE_NAME
 from cfs.fs.node.ports import ADDED_DISKS, DEFAULT_DISK, SystemPorts
 from cfs.fs.node.saved_text import encoding_of
 from cfs.fs.store import identity
+from cfs.fs.store.disk_list import FILE_NAME as DISK_LIST
+from cfs.fs.store.disk_list import DiskList, OwnedDisk
 from cfs.fs.store.index_files import IndexFiles
 from cfs.fs.store.layout import INDEX
-from cfs.fs.store.ledger import FILE_NAME as LEDGER
-from cfs.fs.store.ledger import Ledger, OwnedDisk
 
 OPEN_S = 15.0
 REPORTED_S = 1.0
@@ -68,8 +68,8 @@ def add_disk(
         ports = SystemPorts(directory)
         member, cluster_map = ports.node_directory.membership(), ports.node_directory.load_map()
         present = [Path(place.path) for place in ports.disks()]
-        ledger = Ledger(ports.note(LEDGER), str(directory))
-        listed = next((entry for entry in ledger.read() or () if entry.path == str(disk)), None)
+        disk_list = DiskList(ports.note(DISK_LIST), str(directory))
+        listed = next((entry for entry in disk_list.read() or () if entry.path == str(disk)), None)
     if member.role != Role.STORAGE:
         raise Refused(f"{directory} is a {member.role} node; specify a storage node with --dir")
     is_new = disk not in present or bool(listed and listed.removed)
@@ -89,21 +89,21 @@ def add_disk(
                 configured = ports.configuration.storage.disks or (DEFAULT_DISK,)
                 _configure(directory / FILE_NAME, [*configured, str(disk)])
             if listed and listed.removed:
-                ledger.write(entry for entry in ledger.read() or () if entry != listed)
+                disk_list.write(entry for entry in disk_list.read() or () if entry != listed)
     outcome = f"has the disk {quoted(disk)} already; see cfs node disks"
     if is_new:
-        outcome = _await_opening(ledger, directory, disk)
+        outcome = _await_opening(disk_list, directory, disk)
     report("added", f"{member.name} {outcome}", as_json=as_json, name=member.name, disk=str(disk))
 
 
-def _await_opening(ledger: Ledger, directory: Path, disk: Path) -> str:
+def _await_opening(disk_list: DiskList, directory: Path, disk: Path) -> str:
     """Wait until a running node lists a disk and has told the cluster, and describe the result."""
     if processes.running(directory) is None:
         return f"will use {quoted(disk)} when it starts"
     deadline = time.monotonic() + OPEN_S
     while time.monotonic() < deadline:
         with acting_as_owner(directory):
-            listed = ledger.read() or ()
+            listed = disk_list.read() or ()
         if any(
             entry.path == str(disk) and entry.disk_id and not entry.given_up for entry in listed
         ):

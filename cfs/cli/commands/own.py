@@ -37,7 +37,7 @@ from cfs.fs.display.escaping import quoted
 from cfs.fs.node.configuration import FILE_NAME as CONFIGURATION
 from cfs.fs.node.ports import DEFAULT_DISK
 from cfs.fs.node.process import configuration_of
-from cfs.fs.store.ledger import FILE_NAME as LEDGER
+from cfs.fs.store.disk_list import FILE_NAME as DISK_LIST
 
 SILENCE_S = 30.0
 """A disk counts as hung if one file takes this long."""
@@ -75,7 +75,7 @@ def own(
         first = _configured_disks(node) if is_first else []
         places = [node.path, *named, *first]
         handover.open_parents(node, account, places)
-        never_ran, failed = not (node.path / LEDGER).exists(), []
+        never_ran, failed = not (node.path / DISK_LIST).exists(), []
         for path in dict.fromkeys([*named, *first]):
             create = never_ran and path in first
             work = partial(_transfer_disk, path, account, places, create=create)

@@ -1,9 +1,9 @@
 """`cfs node replace-disk`: declare a storage disk lost, so that a new one can replace it.
 
 Runs on the node's machine, whether or not the node is running. It only records the decision in the
-node's disk list (`cfs.fs.store.ledger`). A running node notices within seconds, and a stopped node
-at its next start. The directory at the path then becomes a new disk, and the cluster rebuilds the
-lost data.
+node's disk list (`cfs.fs.store.disk_list`). A running node notices within seconds, and a stopped
+node at its next start. The directory at the path then becomes a new disk, and the cluster rebuilds
+the lost data.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from cfs.fs.disk.media import mount_point
 from cfs.fs.disk.real import RealDirectory
 from cfs.fs.node import processes
 from cfs.fs.node.ports import SystemPorts
+from cfs.fs.store.disk_list import FILE_NAME, DiskList, OwnedDisk
 from cfs.fs.store.identity import read_disk_id
-from cfs.fs.store.ledger import FILE_NAME, Ledger, OwnedDisk
 
 SAME_SIZE_SHARE = 0.95
 """A replacement counts as smaller below this share. File systems differ in their overhead."""
@@ -53,8 +53,8 @@ def replace_disk(
         member = ports.node_directory.membership()
         if member.role != Role.STORAGE:
             raise Refused(f"{directory} is a {member.role} node; specify a storage node with --dir")
-        ledger = Ledger(ports.note(FILE_NAME), str(directory))
-        owned, lost = _find_lost(ports, ledger, directory, disk)
+        disk_list = DiskList(ports.note(FILE_NAME), str(directory))
+        owned, lost = _find_lost(ports, disk_list, directory, disk)
     warning = "" if unmounted else _check_mounted(ports, lost)
     warning += _check_size(lost)
     given_up = msgspec.structs.replace(
@@ -62,7 +62,7 @@ def replace_disk(
     )
     chown_new_disk(Path(lost.path), directory.stat())
     with acting_as_owner(directory):
-        ledger.write(
+        disk_list.write(
             given_up if entry is lost else entry
             for entry in owned
             if not (entry is lost and lost.removed)
@@ -117,7 +117,7 @@ def _check_size(lost: OwnedDisk) -> str:
 
 
 def _find_lost(
-    ports: SystemPorts, ledger: Ledger, directory: Path, disk: Path
+    ports: SystemPorts, disk_list: DiskList, directory: Path, disk: Path
 ) -> tuple[tuple[OwnedDisk, ...], OwnedDisk]:
     """Return a storage node's disks, and the failed one to replace. Raises NotFound, Refused."""
     member = ports.node_directory.membership()
@@ -129,7 +129,7 @@ def _find_lost(
         except PermissionError:
             return ""  # a new file system that is still closed to the node's user
 
-    owned = ledger.read()
+    owned = disk_list.read()
     if owned is None:
         owned = tuple(OwnedDisk(disk_id=id_at(path), path=path) for path in configured)
     candidates = {str(disk.absolute()), str((directory / disk).absolute())}

@@ -15,7 +15,7 @@ records            the record formats
 draft              the atomic change set of one operation
 quota              quota accounting and enforcement
 quota_commands     the quota commands
-ledger             the quota usage changes of one batch
+usage_changes      the quota usage changes of one batch
 limiting           applies quota caps, reservations and tree marks
 needs              predicts the quota that a batch lacks
 estimates          quota estimates for each operation type
@@ -69,8 +69,8 @@ trimming           incremental cleanup after truncating a large file
 transactions       two-phase commit across shards
 steps              transaction steps: check, hold, apply, release
 intents            stored transaction state
-mirror             a shard at a secondary site
-mirror_commands    the site replication commands
+secondary          a shard at a secondary site
+secondary_commands the site replication commands
 seeding            initialises a shard that is added to a running cluster
 seed_commands      the commands for that
 spreading          rules for placing new directories in other shards

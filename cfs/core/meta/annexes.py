@@ -48,6 +48,6 @@ def make(draft: Draft, _session: int, op: MakeAnnex) -> tuple[Attr, ...]:
 def set_exempt(draft: Draft, _session: int, op: SetExempt) -> tuple[Attr, ...]:
     """Set or clear a file's exemption from quotas (`SetExempt`)."""
     inode = files.regular(draft, op.ino)
-    draft.ledger.enforced = False  # the bytes are stored already
+    draft.usage_changes.enforced = False  # the bytes are stored already
     flags = inode.flags | EXEMPT if op.exempt else inode.flags & ~EXEMPT
     return (draft.set_inode(op.ino, replace(inode, flags=flags, hlc=draft.now)),)

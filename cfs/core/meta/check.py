@@ -15,8 +15,8 @@ from cfs.core.ids import volume_of_key, volume_of_segment
 from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import keys, pages, read
 from cfs.core.meta.intents import Phase
-from cfs.core.meta.mirror import ABSENT
 from cfs.core.meta.records import ENTRIES, INODE, Inode
+from cfs.core.meta.secondary import ABSENT
 
 ROWS_MAX = 512
 PAGES_MAX = 128

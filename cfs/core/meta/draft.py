@@ -21,7 +21,6 @@ from cfs.core.errors import FsError
 from cfs.core.ids import SERIAL_BITS, Ino, ShardId, SiteId, make_ino, serial_of
 from cfs.core.kv import Writer
 from cfs.core.meta import keys, local_snapshots, versions
-from cfs.core.meta.ledger import Ledger
 from cfs.core.meta.records import (
     COUNT,
     INLINE,
@@ -36,6 +35,7 @@ from cfs.core.meta.records import (
     Present,
     State,
 )
+from cfs.core.meta.usage_changes import UsageChanges
 
 _AHEAD_NS_MAX = 3600 * 10**9
 """How far a shard's clock may be ahead of a confirmed time before it is set back."""
@@ -65,7 +65,7 @@ class Draft:
         self._marks: dict[tuple[int, int], int] = {}
         self._kept: dict[tuple[int, int], int] = {}
         self._repacked: set[bytes] = set()
-        self.ledger = Ledger(kv)
+        self.usage_changes = UsageChanges(kv)
         self.volume: int | None = None
         """`ClientOps.volume` of the operations that are being applied."""
         self.records_writers = False
@@ -98,7 +98,7 @@ class Draft:
 
         If `changed` is false, the operation is not counted as a change to the namespace.
         """
-        uses = self.ledger.evaluate(self, self._inodes)
+        uses = self.usage_changes.evaluate(self, self._inodes)
         if self.local.numbers:
             self._save_for_local_snapshots()
         if self.state.snapshots:
@@ -115,7 +115,7 @@ class Draft:
                 put(keys.inode(ino), value)
         self._decoded.update(self._inodes)
         self._inodes.clear()
-        self.ledger.take(uses)
+        self.usage_changes.take(uses)
         for key, value in self._changes.items():
             if value is None:
                 delete(key)
@@ -140,13 +140,13 @@ class Draft:
         self._marks.clear()
         self._kept.clear()
         self._repacked.clear()
-        self.ledger.forget()
+        self.usage_changes.forget()
         self.state = copy.copy(self._saved)
         self.tick()
 
     def close(self) -> None:
         """Finish a batch of metadata operations by storing the shard's counters and quota usage."""
-        self.ledger.write(self.state.epoch)
+        self.usage_changes.write(self.state.epoch)
         self.kv.put(keys.STATE, STATE.encode(self.state, self.state.epoch))
 
     # --- the view

@@ -14,7 +14,7 @@ import msgspec
 
 from cfs.core.errors import Corrupt, Malformed, Unavailable
 from cfs.core.kv import Reader, prefix_end
-from cfs.core.meta import keys, mirror, name_index, place_check, trash_index
+from cfs.core.meta import keys, name_index, place_check, secondary, trash_index
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.index_commands import Reindex
 from cfs.core.meta.records import HEAD_BYTES, INDEX_STATE, PRESENT, SLOT
@@ -46,7 +46,7 @@ def page(kv: Reader, query: IndexPage) -> Mismatches:
     """Check one page of records. Raises Unavailable while a recovery point is partly applied."""
     if query.prefix[:1] not in NAMES + TRASH + place_check.PREFIXES:
         raise Malformed(f"the records {query.prefix!r} have no index")
-    if mirror.showing(kv):
+    if secondary.showing(kv):
         raise Unavailable("the shard is switching to a new recovery point; try again")
     if query.prefix in place_check.PREFIXES:
         return Mismatches(*place_check.page(kv, query.prefix, query.after, RECORDS_MAX))

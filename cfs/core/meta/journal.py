@@ -25,10 +25,10 @@ from cfs.core.meta import (
     files,
     key_floors,
     last_writer,
-    mirror,
     needs,
     queue_journal,
     read,
+    secondary,
 )
 from cfs.core.meta.commands import Replay, ReplayQueue
 from cfs.core.meta.draft import Draft
@@ -48,7 +48,7 @@ def is_open(kv: Reader, journal: JournalId) -> bool:
     """
     if journal.is_queue:
         return queue_journal.is_open(kv, journal)
-    if read.write_lease(kv, journal.ino) != journal.session or mirror.is_secondary(kv):
+    if read.write_lease(kv, journal.ino) != journal.session or secondary.is_secondary(kv):
         return False
     session, inode = read.session(kv, journal.session), read.inode(kv, journal.ino)
     if session is None or inode is None:
@@ -137,7 +137,7 @@ def replay(draft: Draft, command: Replay) -> Done:
     try:
         for commit in command.commits:
             files.commit(draft, journal.session, commit)
-            draft.ledger.enforced = True
+            draft.usage_changes.enforced = True
             draft.commit()
     except (FsError, Condemned, Unavailable, OverflowError):
         draft.rollback()

@@ -43,13 +43,13 @@
     B tree8, C tree8 number8        backlog of a subscribed tree, and its events; see `outbox`
     M                               the list of local snapshots
     m                               the shard's own state
-    S key                           staged record from the primary site; see `mirror`
+    S key                           staged record from the primary site; see `secondary`
     F                               the shard is a secondary
     V                               the staged records are partly applied
     A                               the addition of shards; see `seeding`
     L                               a backup is being restored; see `loading`
-    G                               checkpoint of the staged records; see `mirror`
-    P                               the current replication pass; see `mirror`
+    G                               checkpoint of the staged records; see `secondary`
+    P                               the current replication pass; see `secondary`
 
 The bucket has five bytes because file offsets reach 2^63. A name's hash is the first 58 bits of
 BLAKE2b-64; its cookie is `(hash58 << 4 | slot) + 3`: above the reserved 0 (start), 1 (`.`) and
@@ -64,8 +64,8 @@ To add a record:
    proposes it by `ShardLeader.propose`; by `ShardLeader.work` if it changes files for no client.
 3. A line for that level in `cfs.core.levels.TABLE`, which has one level a release.
 
-A second site gets the kinds of `mirror.SHARED`; snapshots show those of `versions._VERSIONED`. The
-root group has its keys and records in `cfs.core.root.records`.
+A second site gets the kinds of `secondary.SHARED`; snapshots show those of `versions._VERSIONED`.
+The root group has its keys and records in `cfs.core.root.records`.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ def charge(draft: Draft, session: int, op: Charge) -> tuple[Attr, ...]:
         raise FsError(errno.EFBIG, f"size {op.size} is beyond {files.SIZE_MAX}")
     charged = 0
     if op.size > inode.size:
-        left = min(quota.remaining(draft.ledger.usage(d))[0] for d in quota.domains(inode))
+        left = min(quota.remaining(draft.usage_changes.usage(d))[0] for d in quota.domains(inode))
         spare = left - (op.size - max(inode.size, inode.charged))
         charged = op.size + max(0, min(op.want - op.size, spare // AMPLE))
     if charged != inode.charged:
@@ -62,8 +62,8 @@ def set_caps(draft: Draft, command: SetCaps) -> Capped:
         state.limits = max(state.limits, command.version)
     rows: list[CappedRow] = []
     for cap in command.caps:
-        usage = _capped(draft.ledger.usage(cap.domain), cap)
-        draft.ledger.set_usage(cap.domain, usage)
+        usage = _capped(draft.usage_changes.usage(cap.domain), cap)
+        draft.usage_changes.set_usage(cap.domain, usage)
         rows.append(
             CappedRow(
                 domain=cap.domain,
@@ -146,11 +146,11 @@ def recount(draft: Draft, command: Recount) -> Reclaimed:
     if command.begin:
         draft.state.counted = 0
         for domain, usage in list(quota.usages(draft.kv)):
-            draft.ledger.set_usage(domain, replace(usage, bytes=0, inodes=0, held=0))
+            draft.usage_changes.set_usage(domain, replace(usage, bytes=0, inodes=0, held=0))
     return Reclaimed(done=draft.state.counted == quota.ALL)
 
 
 def hold(draft: Draft, step: MakeInode, inodes: int) -> None:
     """Reserve or release quota for an inode that a cross-shard transaction will create."""
     for domain in quota.domains_of(step.project, step.uid, step.gid, step.volume):
-        draft.ledger.promise(domain, inodes)
+        draft.usage_changes.promise(domain, inodes)

@@ -17,11 +17,11 @@ from cfs.core.api.meta import ExtentKind
 from cfs.core.errors import Corrupt, Malformed, Refused
 from cfs.core.ids import ROOT_INO, Ino, serial_of
 from cfs.core.kv import prefix_end
-from cfs.core.meta import collection, keys, mirror, name_index
+from cfs.core.meta import collection, keys, name_index, secondary
 from cfs.core.meta.draft import Draft
-from cfs.core.meta.mirror_commands import BeginLoad, EndLoad, Follow, Lead, Unload
 from cfs.core.meta.records import ENTRIES, HEAD_BYTES, INODE, PAGE, PRESENT, XATTR, Inode, Present
 from cfs.core.meta.results import BatchResult, Done
+from cfs.core.meta.secondary_commands import BeginLoad, EndLoad, Follow, Lead, Unload
 
 UNLOAD_RECORDS = 512
 """The most records that one log entry removes."""
@@ -48,13 +48,13 @@ def begin(draft: Draft, command: BeginLoad) -> Done:
         draft.put(keys.LOADING, PRESENT.encode(Present(draft.now), 0))
     if command.fence:
         draft.put(keys.LOADING, PRESENT.encode(Present(command.fence), 0))
-    return mirror.follow(draft, Follow())
+    return secondary.follow(draft, Follow())
 
 
 def load(draft: Draft, command: LoadRecords) -> Done:
     """Add records that have passed `check`. Raises Refused, Condemned."""
     loading = draft.get(keys.LOADING)
-    if loading is None or not mirror.is_secondary(draft.kv):
+    if loading is None or not secondary.is_secondary(draft.kv):
         raise Refused(f"shard {draft.shard} is not being restored: run cfs backup restore again")
     if command.fence not in (0, PRESENT.decode(loading).hlc):
         raise Refused("this restore has been aborted")
@@ -82,7 +82,7 @@ def end(draft: Draft, _command: EndLoad) -> Done:
     if draft.get(keys.LOADING) is None:
         return Done()
     draft.delete(keys.LOADING)
-    return mirror.lead(draft, Lead())
+    return secondary.lead(draft, Lead())
 
 
 def unload(draft: Draft, _command: Unload) -> BatchResult:

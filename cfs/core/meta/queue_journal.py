@@ -23,7 +23,7 @@ from cfs.core.api.volumes import DIRECTORY
 from cfs.core.errors import Locked
 from cfs.core.ids import DEFAULT_VOLUME, ROOT_INO
 from cfs.core.kv import Reader
-from cfs.core.meta import entries, leases, locks, mirror, read, sessions
+from cfs.core.meta import entries, leases, locks, read, secondary, sessions
 from cfs.core.meta.commands import ClientOps, ReplayQueue
 from cfs.core.meta.conflict import touched
 from cfs.core.meta.draft import Draft
@@ -56,7 +56,7 @@ def is_open(kv: Reader, journal: JournalId, revocations: int | None = None) -> b
     if session is None or not session.open or session.opened_hlc != journal.opened:
         return False
     is_informed = revocations is None or session.revocations <= revocations
-    return is_informed and not mirror.is_secondary(kv)
+    return is_informed and not secondary.is_secondary(kv)
 
 
 def is_live(kv: Reader, journal: JournalId, body: Operations) -> bool:

@@ -252,7 +252,7 @@ def step(draft: Draft) -> None:
     sums: Sums = {}
     for _, value in batch:
         _add_usage(sums, INODE.decode(value), 1)
-    draft.ledger.take(sums)
+    draft.usage_changes.take(sums)
     state.counted = keys.number_at(batch[-1][0], 1) if len(batch) == STEP_INODES else ALL
     draft.commit(changed=False)
 

@@ -15,9 +15,8 @@ from msgspec.structs import replace
 from cfs.core.errors import Refused
 from cfs.core.ids import ShardId, serial_start
 from cfs.core.kv import Reader, prefix_end
-from cfs.core.meta import collection, key_floors, keys, mirror, quota, read
+from cfs.core.meta import collection, key_floors, keys, quota, read, secondary
 from cfs.core.meta.draft import Draft
-from cfs.core.meta.mirror_commands import Follow
 from cfs.core.meta.records import (
     DELETED,
     GROWTH,
@@ -28,6 +27,7 @@ from cfs.core.meta.records import (
     Usage,
 )
 from cfs.core.meta.results import Done
+from cfs.core.meta.secondary_commands import Follow
 from cfs.core.meta.seed_commands import AddDeleted, Seed, SetShardCount, StaggerSerials
 
 PAGE_RANGES = 512
@@ -84,7 +84,7 @@ def set_shard_count(draft: Draft, command: SetShardCount) -> Done:
 def stagger_serials(draft: Draft, _command: StaggerSerials) -> Done:
     """Move the shard's inode counter above its start, unless the primary site's counter rules."""
     start = serial_start(ShardId(draft.shard))
-    if draft.state.serial < start and not mirror.is_secondary(draft.kv):
+    if draft.state.serial < start and not secondary.is_secondary(draft.kv):
         draft.state.serial += start  # a sum keeps the gap that a failover or restore has left
     return Done()
 
@@ -112,10 +112,10 @@ def seed(draft: Draft, command: Seed) -> Done:
     draft.local = LocalSnapshots(numbers=numbers, highest=max(numbers, default=0))
     draft.put(keys.LOCAL_SNAPSHOTS, LOCAL_SNAPSHOTS.encode(draft.local, 0))
     for domain, _ in list(quota.usages(draft.kv)):
-        draft.ledger.set_usage(domain, Usage())
+        draft.usage_changes.set_usage(domain, Usage())
     for cap in command.caps:
-        draft.ledger.set_usage(cap.domain, Usage(cap_bytes=cap.bytes, cap_inodes=cap.inodes))
+        draft.usage_changes.set_usage(cap.domain, Usage(cap_bytes=cap.bytes, cap_inodes=cap.inodes))
     if command.secondary:
-        return mirror.follow(draft, Follow())
+        return secondary.follow(draft, Follow())
     draft.delete(keys.FOLLOWS)
     return Done()

@@ -290,7 +290,7 @@ def _apply(draft: Draft, session: int, seq: int, op: ClientOp) -> OpResult:
         if draft.state.event_clock:
             watching.observe(draft, session, op, result.attrs)
         draft.put(key, ANSWER.encode(result, since))
-        draft.ledger.enforced = True
+        draft.usage_changes.enforced = True
         draft.commit()
     except (Retryable, Corrupt, Newer):
         raise

@@ -29,7 +29,6 @@ from cfs.core.meta import (
     loading,
     local_snapshots,
     lost_delegations,
-    mirror,
     name_index,
     namespace,
     orphans,
@@ -40,6 +39,7 @@ from cfs.core.meta import (
     reencryption,
     relocation,
     repair,
+    secondary,
     seeding,
     sessions,
     transactions,
@@ -141,7 +141,7 @@ class Shard:
                 results.append(sessions.run(draft, item))
             else:
                 results.append(_run(draft, item))
-        if not mirror.is_secondary(kv):
+        if not secondary.is_secondary(kv):
             trimming.step(draft)
             quota.step(draft)
             versions.step(draft)
@@ -220,13 +220,13 @@ _RUN: dict[type[Any], Callable[[Draft, Any], Any]] = {
     LoadRecords: loading.load,
     EndLoad: loading.end,
     Unload: loading.unload,
-    Evict: mirror.evict,
-    Stage: mirror.stage,
-    ApplyStaged: mirror.apply_staged,
-    SwapCheckpoint: mirror.swap_checkpoint,
-    Unstage: mirror.unstage,
-    Follow: mirror.follow,
-    Lead: mirror.lead,
+    Evict: secondary.evict,
+    Stage: secondary.stage,
+    ApplyStaged: secondary.apply_staged,
+    SwapCheckpoint: secondary.swap_checkpoint,
+    Unstage: secondary.unstage,
+    Follow: secondary.follow,
+    Lead: secondary.lead,
     SetTrash: trash.set_trash,
     EmptyTrash: trash.empty,
     IndexTrash: trash_index.build,

@@ -493,5 +493,5 @@ _APPLY: dict[type, Any] = {
     commands.SetLevel: _set_level,
     commands.SetSite: sites.set_site,
     commands.ReleaseHold: restore_hold.release,
-    commands.Mirror: _with_snapshots(sites.mirror),
+    commands.Mirror: _with_snapshots(sites.copy_settings),
 }

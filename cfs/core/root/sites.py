@@ -189,7 +189,7 @@ def shared(kv: Reader) -> tuple[tuple[bytes, bytes], ...]:
     return tuple(pair for prefix in SHARED for pair in kv.scan(prefix, prefix_end(prefix)))
 
 
-def mirror(kv: Writer, command: Mirror) -> int:
+def copy_settings(kv: Writer, command: Mirror) -> int:
     """Replace a secondary site's replicated cluster-wide settings with the primary site's."""
     new = {key: value for key, value in command.records if key.startswith(SHARED)}
     old = dict(shared(kv))

@@ -19,7 +19,7 @@ A record starts at a multiple of `ALIGNMENT` in its file. Big endian:
     64      4*n   crc32c of each 64 KiB block of the payload, the last one shorter
     64+4*n  ...   payload, then zeroes up to the next multiple of `ALIGNMENT`
 
-The *place* (disk id, volume number, offset) is covered and not stored: a record that was moved,
+The *place* (disk id, log file number, offset) is covered and not stored: a record that was moved,
 or that hides inside another record's payload, is no record. A partial read verifies just the
 blocks it touches.
 
@@ -31,7 +31,7 @@ The payload of a tombstone is a list of deleted records, 30 bytes each:
 
     0       16    segment id
     16      2     fragment index
-    18      4     volume number
+    18      4     log file number
     22      8     offset
 
 It names positions, so a fragment that is stored here again after its deletion is unaffected. The
@@ -137,7 +137,7 @@ class Tombstone(msgspec.Struct, frozen=True):
 
     segment: SegmentId
     index: int
-    volume: int
+    log_file: int
     offset: int
 
 
@@ -151,9 +151,9 @@ def record_length(payload_length: int) -> int:
     return HEADER_BYTES + 4 * -(-payload_length // BLOCK_BYTES) + payload_length
 
 
-def place_of(disk_id: bytes, volume: int, offset: int) -> bytes:
+def place_of(disk_id: bytes, log_file: int, offset: int) -> bytes:
     """Encode a fragment log record's location, which the header checksum covers."""
-    return _place.pack(disk_id, volume, offset)
+    return _place.pack(disk_id, log_file, offset)
 
 
 def checksum_blocks(payload: bytes | bytearray | memoryview) -> bytes:
@@ -258,13 +258,13 @@ def decode_header(buffer: bytes | memoryview, place: bytes) -> Record | None:
 
 def encode_tombstones(dead: Iterable[Tombstone]) -> bytes:
     """Encode the payload of a tombstone record."""
-    return b"".join(_tombstone.pack(d.segment, d.index, d.volume, d.offset) for d in dead)
+    return b"".join(_tombstone.pack(d.segment, d.index, d.log_file, d.offset) for d in dead)
 
 
 def decode_tombstones(payload: bytes) -> Iterator[Tombstone]:
     """Read the payload of a tombstone record that matched its checksums."""
-    for segment, index, volume, offset in _tombstone.iter_unpack(payload):
-        yield Tombstone(SegmentId(segment), index, volume, offset)
+    for segment, index, log_file, offset in _tombstone.iter_unpack(payload):
+        yield Tombstone(SegmentId(segment), index, log_file, offset)
 
 
 @functools.cache

@@ -85,11 +85,11 @@ from cfs.core.meta import (
     commands,
     entries,
     keys,
-    mirror,
     queries,
     read,
     receipts,
     results,
+    secondary,
 )
 from cfs.core.meta.conflict import inos_of
 from cfs.core.meta.trash import is_enabled
@@ -433,7 +433,7 @@ class MetaService:
 
     async def _accessed(self, _context: Context, request: Accessed, _payload: Any) -> meta.Empty:
         leader = self.shard_leader(request.shard)
-        if mirror.is_secondary(leader.group.state):
+        if secondary.is_secondary(leader.group.state):
             return meta.Empty()
         return await access_times.keep(leader, request)
 
@@ -672,7 +672,7 @@ class MetaService:
 
     async def _purge(self, _context: Context, request: PurgeTrash, _payload: Any) -> meta.Empty:
         leader = self.shard_leader(request.shard)
-        if mirror.is_secondary(leader.group.state):
+        if secondary.is_secondary(leader.group.state):
             check_secondary((request,))
         return await trash.purge(leader, request)
 
@@ -811,7 +811,7 @@ def _while_primary(
 
 async def _until_site_role(group: Group, *, is_secondary: bool) -> None:
     """Wait until a shard that this node leads has a role in site replication."""
-    while mirror.is_secondary(group.state) != is_secondary:
+    while secondary.is_secondary(group.state) != is_secondary:
         await group.changed()
         await until_next_poll(SECONDARY_POLL_S)  # a busy shard changes with every command
 

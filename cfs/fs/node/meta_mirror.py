@@ -31,7 +31,7 @@ from cfs.fs.meta.mirror import history
 from cfs.fs.meta.mirror.copies import DataDisk, describe
 from cfs.fs.meta.mirror.copy_format import Owner
 from cfs.fs.meta.mirror.directory import RealMirrorDirectory
-from cfs.fs.meta.mirror.keeper import Mirror, MustRestore, Need, advance
+from cfs.fs.meta.mirror.driver import Mirror, MustRestore, Need, advance
 from cfs.fs.meta.mirror.survey import MasterKey, Members
 from cfs.fs.meta.replicas.host import Host
 from cfs.fs.meta.state.group_record import decode_group, meta_key, pack_slot
@@ -41,7 +41,7 @@ from cfs.fs.node.mirrored_files import MasterKeyFile, MirroredFiles
 from cfs.fs.node.ports import SystemPorts
 from cfs.fs.node.process import Process
 from cfs.fs.root.runtime import ports
-from cfs.fs.store import ledger
+from cfs.fs.store import disk_list
 from cfs.net.periodic import run_periodically
 from cfs.net.supervision import keep_running
 from cfs.net.workers import Worker
@@ -247,7 +247,7 @@ class MetaMirror(ports.Mirror):
 
 
 class SystemHome:
-    """The real directory of a metadata process, and its machine; implements `keeper.Home`.
+    """The real directory of a metadata process, and its machine; implements `driver.Home`.
 
     A shard process has no `is_key_in_use`, and takes only the key that its main process records.
     """
@@ -271,8 +271,8 @@ class SystemHome:
         self._list_fault = ""
         for storage in self._storage_directories():
             try:
-                disks = ledger.Ledger(
-                    RealStateFile(storage / ledger.FILE_NAME), str(storage)
+                disks = disk_list.DiskList(
+                    RealStateFile(storage / disk_list.FILE_NAME), str(storage)
                 ).read()
                 if disks is None or not self._is_of_this_cluster(storage):
                     continue

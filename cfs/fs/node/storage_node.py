@@ -21,11 +21,11 @@ from cfs.fs.node.ports import Ports
 from cfs.fs.node.process import Process
 from cfs.fs.node.version import VERSION
 from cfs.fs.store.balancer import DiskBalancer
+from cfs.fs.store.disk_list import FILE_NAME, DiskList
 from cfs.fs.store.drainer import Drainer
 from cfs.fs.store.encodings import track_encoding
 from cfs.fs.store.fragment_server import FragmentServer
-from cfs.fs.store.last_state import ACCESS_FILE, LastStateKeeper
-from cfs.fs.store.ledger import FILE_NAME, Ledger
+from cfs.fs.store.last_state import ACCESS_FILE, LastStateFiles
 from cfs.fs.store.orphans import OrphanFinder
 from cfs.fs.store.peers import Peers
 from cfs.fs.store.replacing import Replacements
@@ -57,7 +57,7 @@ class StorageNode:
             entropy=process.entropy,
             cluster_map=lambda: process.view.map,
             reserve_bytes=section.reserve_bytes or None,
-            ledger=Ledger(process.ports.note(FILE_NAME), str(directory)),
+            disk_list=DiskList(process.ports.note(FILE_NAME), str(directory)),
             is_writer=self._is_writer,
             disk_threads=process.ports.disk_threads,
             added_disks=process.ports.added_disks,
@@ -145,7 +145,7 @@ class StorageNode:
             threads=process.threads,
             missing=process.missing,
         )
-        last_state = LastStateKeeper(
+        last_state = LastStateFiles(
             process.ports.note(ACCESS_FILE),
             process.view,
             process.threads,

@@ -27,7 +27,7 @@
     peers      reads and writes fragments on other storage nodes, for repair
     reporter   sends scrub findings to the root group
     opener     opens the node's disks and refuses wrong or missing ones
-    ledger     the persistent list of the node's disks
+    disk_list  the persistent list of the node's disks
     committer  group commit: concurrent changes to a disk share one sync
     elevator   orders the reads of repairs and moves by their position on a disk
     engine     one disk: puts, gets, deletes, checkpoints, faults and space
@@ -47,7 +47,7 @@
     encodings  lists the fragments that need re-encoding
     entry      the index entry of a fragment
     scan       reads a log record by record, skipping damage and holes
-    volume     the append-only log files
+    fragment_log  the append-only log files
     open_files the cache of their descriptors
     identity   the file that ties a disk to its cluster and node
     history    the recent openings of a disk, which reveal a revert

@@ -5,7 +5,7 @@ The root leader calls `store.drain_disk` until the disk is gone. Each call does 
     mark       the disk takes no new fragments
     fragments  read or rebuild, in log order -> put on another disk -> read back -> delete
     entries    hand the dedupe entries to the other disks
-    remove     take the empty disk out of service, record that in the ledger, and close it
+    remove     take the empty disk out of service, record that in the disk list, and close it
 
 A fragment is always on at least one disk, so a crash needs no recovery, and no search misses it
 (`locator`). An original that has changed since it was read is kept, and copied again. The `sorter`
@@ -69,7 +69,7 @@ class _Pass:
     """The progress of copying a fenced disk."""
 
     source: Committer
-    keepers: set[Committer] = field(default_factory=set)
+    holders: set[Committer] = field(default_factory=set)
     """The disks that may have its copies."""
     after: bytes = b""
     copied: int = 0
@@ -117,16 +117,16 @@ class Drainer:
     ) -> DrainedDisk:
         """Copy the next fragments of a disk that deletes nothing, and remove it after the last."""
         progress = self._pass
-        if progress is None or progress.source is not source or progress.keepers - set(others):
+        if progress is None or progress.source is not source or progress.holders - set(others):
             progress = self._pass = _Pass(source)
-        progress.keepers.update(others)
+        progress.holders.update(others)
         step = await self._move_fragments(source, progress.after, request.bytes_max)
         progress.after, progress.error = step.after, progress.error or step.error
         progress.copied += step.moved
         removed = False
         if not step.after:
             self._pass = None
-            is_kept = all(c.disk.is_sound and not c.is_hung for c in progress.keepers)
+            is_kept = all(c.disk.is_sound and not c.is_hung for c in progress.holders)
             if is_kept and not progress.error:
                 removed = await self._remove(source, others[0], is_copied=True)
         left = max(0, step.left - progress.copied)

@@ -100,25 +100,25 @@ async def make_room(storage: StorageService, segment: bytes) -> bool:
 
 async def _drop(storage: StorageService, source: Committer, rows: list[Row]) -> bool:
     """Delete those of a disk's fragments that another disk keeps; return whether there were any."""
-    keepers: dict[Row, Committer] = {}
-    for keeper in (c for c in _working(storage) if c is not source and not c.draining):
-        if shared := [row for row in rows if row not in keepers and keeper.disk.may_hold(row[0])]:
-            await keeper.submit(Delete(segments=()))  # a deletion that has hung ends first
-        keepers |= {row: keeper for row in shared if await _keeps(storage, keeper, source, row)}
+    holders: dict[Row, Committer] = {}
+    for holder in (c for c in _working(storage) if c is not source and not c.draining):
+        if shared := [row for row in rows if row not in holders and holder.disk.may_hold(row[0])]:
+            await holder.submit(Delete(segments=()))  # a deletion that has hung ends first
+        holders |= {row: holder for row in shared if await _keeps(storage, holder, source, row)}
     working = _working(storage)
-    if surplus := [row for row, keeper in keepers.items() if keeper in working]:
+    if surplus := [row for row, holder in holders.items() if holder in working]:
         await delete_originals(source, surplus)
         LOG.info("duplicates_dropped", disk=source.disk.name, fragments=len(surplus))
     return bool(surplus)
 
 
-async def _keeps(storage: StorageService, keeper: Committer, source: Committer, row: Row) -> bool:
+async def _keeps(storage: StorageService, holder: Committer, source: Committer, row: Row) -> bool:
     """Return whether a disk has an intact and equal copy, in no worse a place."""
     segment, index, entry = row
     suitable = storage.disks_for(segment)
-    if source in suitable and keeper not in suitable:
+    if source in suitable and holder not in suitable:
         return False  # the sorter removes that one
-    copy, damage = await keeper.read(keeper.disk.damage_of, segment, index)
+    copy, damage = await holder.read(holder.disk.damage_of, segment, index)
     return bool(copy and not damage and copy.stub == entry.stub and is_same(copy, entry))
 
 

@@ -34,7 +34,7 @@ class Elevator:
     async def turn(self, entry: FragmentEntry) -> AsyncIterator[None]:
         """Wait for the turn to read a fragment, and hold it."""
         granted = trio.Event()
-        self._waiting[granted] = entry.volume, entry.offset
+        self._waiting[granted] = entry.log_file, entry.offset
         if self._head is None:
             self._grant_next()
         try:

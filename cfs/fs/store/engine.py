@@ -7,7 +7,7 @@ of puts and deletes at a time:
     delete   append tombstone -> fdatasync -> index (memory), dedupe entries -> punch -> reply
     swap     append stub or fragment -> fdatasync -> index (memory) -> delete the old record
     move     the same, for a record that compaction takes to the end of the log
-    later    `checkpoint`: fdatasync punched volumes -> commit index, synced -> remove empty volumes
+    later    `checkpoint`: fdatasync punched files -> commit index, synced -> remove empty files
 
 The index lags the logs. `recovery` replays them into it at open, and rebuilds it if it is missing
 or damaged. All calls block and may come from any thread. The *write lock* serialises `commit`,
@@ -49,6 +49,7 @@ from cfs.fs.store.buffered import IndexDamaged
 from cfs.fs.store.dedupe.index import DedupeIndex
 from cfs.fs.store.dedupe.legacy_table import LegacyTable
 from cfs.fs.store.entry import FragmentEntry, Use
+from cfs.fs.store.fragment_log import FILE_BYTES_MAX, FragmentLog
 from cfs.fs.store.history import History
 from cfs.fs.store.index import PENDING_MAX, Found, FragmentIndex, Step
 from cfs.fs.store.index_files import IndexFiles
@@ -72,14 +73,13 @@ from cfs.fs.store.reclaim import (
     apply_tombstones,
     list_empty,
     punch_dead,
-    remove_volumes,
+    remove_log_files,
     reserve_of,
-    sync_volumes,
+    sync_log_files,
     tombstones_for,
 )
 from cfs.fs.store.recovery import PositionLost, recover, recover_in_memory
 from cfs.fs.store.verify import Row, damage_of, is_intact, suspects_in
-from cfs.fs.store.volume import VOLUME_BYTES_MAX, VolumeLog
 from cfs.net.ports import WallClock
 
 FULL_BYTES = 4 << 20
@@ -128,7 +128,7 @@ class Disk:
         files: IndexFiles | None = None,
         level: int,
         reserve_bytes: int | None = None,
-        volume_bytes_max: int = VOLUME_BYTES_MAX,
+        file_bytes_max: int = FILE_BYTES_MAX,
     ) -> None:
         self.name = name
         self.disk_id = disk_id
@@ -149,7 +149,7 @@ class Disk:
         total, _ = directory.usage()
         self.reserve_bytes = reserve_of(total) if reserve_bytes is None else reserve_bytes
         self.history = History(directory, disk_id)
-        self._log = VolumeLog(directory, disk_id, volume_bytes_max=volume_bytes_max)
+        self._log = FragmentLog(directory, disk_id, file_bytes_max=file_bytes_max)
         self._empty_files = EmptyFiles(self._log, name)
         try:
             require_own_records(self._log, name)
@@ -190,15 +190,15 @@ class Disk:
         index = self._index
         return self._rebuilding or index.may_hold(segment)
 
-    def volume_path(self, volume: int) -> str | None:
+    def log_path(self, log_file: int) -> str | None:
         """Return the path of a fragment log file, or None on a simulated disk."""
-        return self._log.path(volume)
+        return self._log.path(log_file)
 
     def read_now(self, entry: FragmentEntry, offset: int, length: int) -> Buffer | None:
         """Read and verify a range from the page cache; None if uncached or corrupt."""
         first, at, size = touched_blocks(entry, offset, length)
         try:
-            data = self._log.read_now(entry.volume, entry.payload_at + at, size)
+            data = self._log.read_now(entry.log_file, entry.payload_at + at, size)
         except OSError:
             return None
         if data is None or not blocks_match(entry.block_crcs, first, data):
@@ -222,9 +222,9 @@ class Disk:
             seen = entry
             first, at, size = touched_blocks(entry, offset, length)
             try:
-                data = self._log.read(entry.volume, entry.payload_at + at, size)
+                data = self._log.read(entry.log_file, entry.payload_at + at, size)
             except NotFound:
-                reason = f"volume {entry.volume} is gone"
+                reason = f"log file {entry.log_file} is gone"
                 continue
             except OSError as error:
                 reason = str(error)
@@ -274,7 +274,7 @@ class Disk:
         return self._readable()
 
     @property
-    def log(self) -> VolumeLog:
+    def log(self) -> FragmentLog:
         """The disk's log files. Only this class appends to them."""
         return self._log
 
@@ -318,8 +318,8 @@ class Disk:
 
     def allocated(self) -> int:
         """Return the bytes of disk space that the logs occupy."""
-        volumes = self._index.volumes
-        return self._log.allocated(lambda number: volumes.get(number, Use()).stored)
+        log_files = self._index.log_files
+        return self._log.allocated(lambda number: log_files.get(number, Use()).stored)
 
     def measure(self, ticks: int = 1) -> None:
         """Refresh `measured` and `space`, which the event loop reads without touching the disk.
@@ -418,7 +418,7 @@ class Disk:
                 self._usage = self._directory.usage()
 
     def checkpoint(self) -> None:
-        """Persist the index, finish deletions and remove empty volumes. Never raises OSError."""
+        """Persist the index, finish deletions and remove empty log files. Never raises OSError."""
         with self._checkpointing:
             try:
                 self._checkpoint()
@@ -533,9 +533,9 @@ class Disk:
             raise
         self._log.release()
         apply_tombstones(self._index, tombstones)
-        for (put, record), (volume, offset) in zip(fresh, locations, strict=False):
+        for (put, record), (log_file, offset) in zip(fresh, locations, strict=False):
             self._index.insert(
-                put.segment, put.index, FragmentEntry.of(record, volume, offset, put.payload)
+                put.segment, put.index, FragmentEntry.of(record, log_file, offset, put.payload)
             )
         if swapped and locations:
             append_late_tombstones(self._log, swapped, self._clock.time_ns())
@@ -554,7 +554,7 @@ class Disk:
         swapped: list[Tombstone] = []
         for put, _ in fresh:
             if (old := self._index.get(put.segment, put.index)) is not None:
-                tombstone = Tombstone(put.segment, put.index, old.volume, old.offset)
+                tombstone = Tombstone(put.segment, put.index, old.log_file, old.offset)
                 (swapped if put.stub or old.stub or put.relocates else replaced).append(tombstone)
         return replaced, swapped
 
@@ -630,12 +630,12 @@ class Disk:
             punched = self._index.dead.keys() - self._index.unpunched.keys()
             empty = list_empty(self._log, self._index)
             self._index.freeze(self._log.active, self._log.end)
-        sync_volumes(self._log, (volume for volume, _ in punched))
+        sync_log_files(self._log, (log_file for log_file, _ in punched))
         self._index.commit()
         empty = self._empty_files.confirmed(self._index, empty)
         with self._write_lock:
             self._index.drop_dead(punched)
-            remove_volumes(self._log, self._index, empty)
+            remove_log_files(self._log, self._index, empty)
 
     def _open(self) -> None:
         if self._directory.is_read_only():

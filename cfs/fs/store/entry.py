@@ -1,4 +1,4 @@
-"""Index records of a disk: fragment entries and per-volume usage."""
+"""Index records of a disk: fragment entries and the usage of each log file."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def recent_ns(now_ns: int, age_s: int) -> range:
 class FragmentEntry(msgspec.Struct, frozen=True, kw_only=True):
     """The location and coding parameters of a stored fragment."""
 
-    volume: int
+    log_file: int
     offset: int
     payload_length: int
     data: int
@@ -65,11 +65,11 @@ class FragmentEntry(msgspec.Struct, frozen=True, kw_only=True):
 
     @staticmethod
     def of(
-        record: Record, volume: int, offset: int, payload: bytes | memoryview = b""
+        record: Record, log_file: int, offset: int, payload: bytes | memoryview = b""
     ) -> FragmentEntry:
         """Build the index entry for a fragment's log record; a stub needs its `payload`."""
         return FragmentEntry(
-            volume=volume,
+            log_file=log_file,
             offset=offset,
             payload_length=record.payload_length,
             data=record.data,

@@ -11,7 +11,7 @@
 Every later version keeps these members and what `check` covers.
 
 A directory of another cluster or node is refused: its fragments would be served under a wrong name.
-So is one with volumes and no readable identity: without the disk id no record can be verified.
+So is one with log files and no readable identity: without the disk id no record can be verified.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from cfs.core.api.cluster import ClusterMap
 from cfs.core.errors import Refused
 from cfs.core.formats import UNREADABLE, Format
 from cfs.fs.disk.port import Directory
-from cfs.fs.store.volume import VOLUME_NAME
+from cfs.fs.store.fragment_log import LOG_FILE_NAME
 from cfs.net.ports import Entropy
 
 _FORMAT = Format("the identity of a disk", "the disk stays as it is, out of use")
@@ -121,9 +121,9 @@ def _find(directory: Directory, name: str) -> tuple[Identity | None, list[Identi
     valid = next((identity for identity in copies if identity is not None), None)
     if valid is None and copies:
         raise Refused(f"{name} has no readable {FILE_NAME}: {_REMEDY}")
-    if valid is None and (volume := next(filter(VOLUME_NAME.fullmatch, directory.names()), None)):
+    if valid is None and (found := next(filter(LOG_FILE_NAME.fullmatch, directory.names()), None)):
         raise Refused(
-            f"{name} has no readable {FILE_NAME}, but {volume} is named like a file of CFS: if it "
+            f"{name} has no readable {FILE_NAME}, but {found} is named like a file of CFS: if it "
             f"is another program's, rename it or give CFS a new subdirectory; otherwise {_REMEDY}"
         )
     return valid, copies

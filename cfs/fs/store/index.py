@@ -3,31 +3,29 @@
 Owns the keys of one `cfs.core.kv.Store`. Numbers big endian:
 
     F segment(16) index(2)       a fragment: `FragmentEntry`, byte table below
-    L volume(4) offset(8)        segment(16) index(2): the fragments in log order (level 9)
+    L file(4) offset(8)          segment(16) index(2): the fragments in log order (level 9)
     B segment(0 or 16)           a block of the filter (`presence`), from that id on (level 9)
     M ordered                    the segment id below which `L` and `B` are complete (level 9)
     M compared                   the saved progress of the search for `duplicates` (level 9)
     D, R                         below level 9: `dedupe.legacy_table`
     U number(2)                  bytes(8) that a volume of the namespace takes (level 7)
-    P volume(4) offset(8)        length(4): a dead record whose blocks are not known to be free
-    V volume(4)                  use of a volume: fragments(4) stored(8) raw(8) sealed(8)
+    P file(4) offset(8)          length(4): a dead record whose blocks are not known to be free
+    V file(4)                    use of a log file: fragments(4) stored(8) raw(8) sealed(8)
     H segment(16)                wall clock(8), s, of a client's last read; only with a tier
     O segment(16) index(2)       empty: a fragment with another encoding than `M encoding` (level 5)
     M encoding                   data(2) parity(2) longest replicated segment(4); while `O` is being
                                  built, followed by the `F` key at which that continues
     M classes                    the same for each storage class: number(1) data(2) parity(2)
     M tiered                     stubs(8), and for those of fragment 0: segments(8) bytes(8)
-    M position                   volume(4) offset(8): the index holds every record before it
+    M position                   file(4) offset(8): the index holds every record before it
     M corrupt, M lost            counters(8)
     M lostms                     wall clock(8), ms, when logs last turned out to lack something
     M scrub                      the scrubber's saved progress
     M format                     the version, where it is a later one
 
-    Entry: version 1 (1) volume(4) offset(8) payload length(4) data(2) parity(2) segment length(4)
+    Entry: version 1 (1) file(4) offset(8) payload length(4) data(2) parity(2) segment length(4)
            raw(8) sealed(8) written_ns(8) block checksums(4 each)
     Entry of a stub: the same with version 2, followed by the stub
-
-Except in `U`, a volume is a log file.
 
 The block checksums are here too, so that a read costs one access to the disk, not two. Where values
 of a later version are written, `M format` has named it before. The store has every value under a
@@ -123,11 +121,11 @@ class FragmentIndex:
         self.corrupt_reads = self._number(_CORRUPT)
         self.lost = self._number(_LOST)
         self.lost_ms = self._number(_LOST_MS)
-        self.volumes: dict[int, Use] = {
+        self.log_files: dict[int, Use] = {
             _u32.unpack_from(key, 1)[0]: Use(*_use.unpack(value))
             for key, value in self._scan(b"V", b"W")
         }
-        self.occupied = {number for number, use in self.volumes.items() if use.fragments}
+        self.occupied = {number for number, use in self.log_files.items() if use.fragments}
         """The log files that have live fragments."""
         self.space: dict[int, int] = {
             _u16.unpack_from(key, 1)[0]: _u64.unpack(value)[0]
@@ -142,7 +140,7 @@ class FragmentIndex:
         self.unpunched = dict(self.dead)
         """The deleted log records whose blocks were not hole-punched since the index was opened."""
         self.total = Use(
-            *(sum(getattr(use, name) for use in self.volumes.values()) for name in _USE_FIELDS)
+            *(sum(getattr(use, name) for use in self.log_files.values()) for name in _USE_FIELDS)
         )
         if self.is_covered and (count := len(self._presence)) != self.total.fragments:
             raise pairs.damage(f"its filter has {count} of {self.total.fragments} fragments")
@@ -216,10 +214,10 @@ class FragmentIndex:
         return self._in_log(b"L" + place + b"\0", b"M", limit)
 
     def in_file(
-        self, volume: int, offset: int, limit: int
+        self, log_file: int, offset: int, limit: int
     ) -> list[tuple[bytes, int, FragmentEntry]]:
         """List the fragments of a log file from an offset on. The index must be ordered."""
-        start, end = b"L" + _location.pack(volume, offset), b"L" + _u32.pack(volume + 1)
+        start, end = b"L" + _location.pack(log_file, offset), b"L" + _u32.pack(log_file + 1)
         return [row[1:] for row in self._in_log(start, end, limit)]
 
     def write_times(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, int]]:
@@ -248,8 +246,8 @@ class FragmentIndex:
             self._count(segment, index, entry, 1)
             if self._tracked and _differs(segment, entry, self._tracked[0]):
                 pending[b"O" + name] = b""
-        if old is not None and (old.volume, old.offset) != (entry.volume, entry.offset):
-            self.add_dead(old.volume, old.offset, old.span)
+        if old is not None and (old.log_file, old.offset) != (entry.log_file, entry.offset):
+            self.add_dead(old.log_file, old.offset, old.span)
         if crowded := self._presence.crowded(segment):
             segments = [key[1:17] for key, _ in self._scan(b"F" + crowded[0], b"F" + crowded[1])]
             with self._lock:
@@ -265,13 +263,13 @@ class FragmentIndex:
             self.pairs.pending[b"F" + segment + _u16.pack(index)] = None
             self._store_blocks(self._presence.remove(segment))
             self._unlist(segment, index, entry, was_read=was_read)
-        self.add_dead(entry.volume, entry.offset, entry.span)
+        self.add_dead(entry.log_file, entry.offset, entry.span)
 
-    def add_dead(self, volume: int, offset: int, length: int) -> None:
+    def add_dead(self, log_file: int, offset: int, length: int) -> None:
         """Mark a fragment log record as deleted, so that its disk blocks are freed."""
         with self._lock:
-            self.dead[volume, offset] = self.unpunched[volume, offset] = length
-            self.pairs.pending[b"P" + _location.pack(volume, offset)] = _u32.pack(length)
+            self.dead[log_file, offset] = self.unpunched[log_file, offset] = length
+            self.pairs.pending[b"P" + _location.pack(log_file, offset)] = _u32.pack(length)
 
     def drop_dead(self, locations: Iterable[tuple[int, int]]) -> None:
         """Stop tracking deleted fragment log records whose disk blocks are durably freed."""
@@ -281,17 +279,17 @@ class FragmentIndex:
                 if self.dead.pop(location, None) is not None:
                     self.pairs.pending[b"P" + _location.pack(*location)] = None
 
-    def require_empty(self, volume: int) -> None:
+    def require_empty(self, log_file: int) -> None:
         """Check the count of a log file against the log order: a page may be out of date."""
-        if self.keeps_order and self.in_file(volume, 0, 1):
-            raise self.pairs.damage(f"it does not count the fragments of log file {volume}")
+        if self.keeps_order and self.in_file(log_file, 0, 1):
+            raise self.pairs.damage(f"it does not count the fragments of log file {log_file}")
 
-    def drop_volume(self, volume: int) -> None:
+    def drop_log_file(self, log_file: int) -> None:
         """Remove from the disk's index a fragment log file that holds no fragments any more."""
         with self._lock:
-            self.volumes.pop(volume, None)
-            self.pairs.pending[b"V" + _u32.pack(volume)] = None
-        self.drop_dead([location for location in list(self.dead) if location[0] == volume])
+            self.log_files.pop(log_file, None)
+            self.pairs.pending[b"V" + _u32.pack(log_file)] = None
+        self.drop_dead([location for location in list(self.dead) if location[0] == log_file])
 
     def count_space(self, segment: bytes, change: int) -> None:
         """Add to the bytes of a segment's volume. Hold the lock of `pairs`."""
@@ -435,15 +433,15 @@ class FragmentIndex:
         """The number of fragment index changes that are only in memory."""
         return self.pairs.unstored
 
-    def freeze(self, volume: int, offset: int) -> None:
+    def freeze(self, log_file: int, offset: int) -> None:
         """Set aside the fragment index's pending changes, to be written by a checkpoint.
 
         They cover the log up to the given position. Call this between mutations.
         """
         with self._lock:
-            if (volume, offset) != self.position:
-                self.position = volume, offset
-                self.pairs.pending[_POSITION] = _location.pack(volume, offset)
+            if (log_file, offset) != self.position:
+                self.position = log_file, offset
+                self.pairs.pending[_POSITION] = _location.pack(log_file, offset)
         self.pairs.freeze()
 
     def commit(self) -> None:
@@ -500,13 +498,13 @@ class FragmentIndex:
         self._recent.pop((segment, index), None)
         self._recent.pop((segment, -1), None)
         self.count_space(segment, sign * entry.span)
-        use = self.volumes.get(entry.volume, Use()).plus(index, entry, sign)
+        use = self.log_files.get(entry.log_file, Use()).plus(index, entry, sign)
         if min(counts := msgspec.structs.astuple(use)) < 0:
-            raise self.pairs.damage(f"its count for log file {entry.volume} is too low")
-        self.volumes[entry.volume] = use
-        (self.occupied.add if use.fragments else self.occupied.discard)(entry.volume)
+            raise self.pairs.damage(f"its count for log file {entry.log_file} is too low")
+        self.log_files[entry.log_file] = use
+        (self.occupied.add if use.fragments else self.occupied.discard)(entry.log_file)
         self.total = self.total.plus(index, entry, sign)
-        self.pairs.pending[b"V" + _u32.pack(entry.volume)] = _use.pack(*counts)
+        self.pairs.pending[b"V" + _u32.pack(entry.log_file)] = _use.pack(*counts)
         if entry.stub:
             self.stubs += sign
             if index == 0:
@@ -527,7 +525,7 @@ def too_new(version: int) -> Newer:
 
 
 def _log_key(entry: FragmentEntry) -> bytes:
-    return b"L" + _location.pack(entry.volume, entry.offset)
+    return b"L" + _location.pack(entry.log_file, entry.offset)
 
 
 def _differs(segment: bytes, entry: FragmentEntry, encoding: Encoding) -> bool:
@@ -538,7 +536,7 @@ def _encode(entry: FragmentEntry) -> bytes:
     return (
         _entry.pack(
             _STUB_VERSION if entry.stub else VALUE_VERSION,
-            entry.volume,
+            entry.log_file,
             entry.offset,
             entry.payload_length,
             entry.data,
@@ -556,12 +554,12 @@ def _encode(entry: FragmentEntry) -> bytes:
 def _decode(value: bytes) -> FragmentEntry:
     if value[0] not in (VALUE_VERSION, _STUB_VERSION):
         raise _FORMAT.later(value[0])
-    (_, volume, offset, payload_length, data, parity, segment_length, raw, sealed, written_ns) = (
+    (_, log_file, offset, payload_length, data, parity, segment_length, raw, sealed, written_ns) = (
         _entry.unpack_from(value)
     )
     stub_at = len(value) - (payload_length if value[0] == _STUB_VERSION else 0)
     return FragmentEntry(
-        volume=volume,
+        log_file=log_file,
         offset=offset,
         payload_length=payload_length,
         data=data,

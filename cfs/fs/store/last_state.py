@@ -52,7 +52,7 @@ def decode_file(data: bytes) -> tuple[Position, bytes]:
     return (epoch, index), data[_HEAD.size : -CHECK_BYTES]
 
 
-class LastStateKeeper:
+class LastStateFiles:
     """Serves `store.keep_access` and `store.last_state`."""
 
     def __init__(

@@ -1,6 +1,6 @@
 """The directory layout of a storage disk, and opening its index.
 
-Decides the layout under a `--dir`: identity and volumes in the directory itself, the index in
+Decides the layout under a `--dir`: identity and log files in the directory itself, the index in
 `index/` (`index_files`). The index may be deleted while the node is stopped: it is rebuilt.
 
 The directory may hold other files too. CFS never changes them, and knows its own by their names.

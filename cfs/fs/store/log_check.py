@@ -22,9 +22,9 @@ from cfs.core.segment.record import (
     decode_header,
     place_of,
 )
+from cfs.fs.store.fragment_log import FragmentLog
 from cfs.fs.store.index import FragmentIndex
-from cfs.fs.store.scan import Gap, scan_volume
-from cfs.fs.store.volume import VolumeLog
+from cfs.fs.store.scan import Gap, scan_log_file
 from cfs.net.log import LOG
 
 _TORN_MAX = 2
@@ -34,16 +34,18 @@ _SAMPLED_BYTES = 64 << 20
 """Of each file. That is room for several of the largest fragments."""
 
 
-def require_own_records(log: VolumeLog, name: str) -> None:
+def require_own_records(log: FragmentLog, name: str) -> None:
     """Raise Refused if the newest log files have several records, and none of this disk's id."""
     foreign = 0
-    for volume in log.numbers()[::-1][:_SAMPLED_FILES]:
-        offsets = (at for start, end in log.extents(volume) for at in range(start, end, ALIGNMENT))
+    for log_file in log.numbers()[::-1][:_SAMPLED_FILES]:
+        offsets = (
+            at for start, end in log.extents(log_file) for at in range(start, end, ALIGNMENT)
+        )
         with suppress(OSError):  # the replay deals with bad sectors
             for offset in islice(offsets, _SAMPLED_BYTES // ALIGNMENT):
-                if log.read(volume, offset, len(RECORD_MAGIC)) == RECORD_MAGIC:
-                    header = log.read(volume, offset, HEADER_BYTES_MAX)
-                    if _is_valid(header, place_of(log.disk_id, volume, offset)):
+                if log.read(log_file, offset, len(RECORD_MAGIC)) == RECORD_MAGIC:
+                    header = log.read(log_file, offset, HEADER_BYTES_MAX)
+                    if _is_valid(header, place_of(log.disk_id, log_file, offset)):
                         return
                     foreign += 1
     if foreign > _TORN_MAX:
@@ -63,7 +65,7 @@ def _is_valid(header: bytes, place: bytes) -> bool:
 class EmptyFiles:
     """Confirms that the log files without indexed fragments hold no other fragments either."""
 
-    def __init__(self, log: VolumeLog, name: str) -> None:
+    def __init__(self, log: FragmentLog, name: str) -> None:
         self._log = log
         self._name = name
         self._kept: set[int] = set()
@@ -71,37 +73,44 @@ class EmptyFiles:
         self._reindexed: set[int] = set()
         """The files that have caused a rebuild of the index. None causes a second."""
 
-    def confirmed(self, index: FragmentIndex, volumes: list[int]) -> list[int]:
+    def confirmed(self, index: FragmentIndex, log_files: list[int]) -> list[int]:
         """Return those of the files that can be removed. Raises IndexDamaged, OSError.
 
         A file is read only if the index has never had a fragment in it, or has met damage.
         """
         return [
-            volume
-            for volume in volumes
-            if volume not in self._kept
-            and ((volume in index.volumes and not index.lost) or self._is_empty(index, volume))
+            log_file
+            for log_file in log_files
+            if log_file not in self._kept
+            and (
+                (log_file in index.log_files and not index.lost) or self._is_empty(index, log_file)
+            )
         ]
 
-    def _is_empty(self, index: FragmentIndex, volume: int) -> bool:
-        has_fragment, has_damage = self._contents(volume)
+    def _is_empty(self, index: FragmentIndex, log_file: int) -> bool:
+        has_fragment, has_damage = self._contents(log_file)
         if not (has_fragment or has_damage):
             return True
-        if has_fragment and volume not in self._reindexed:
-            self._reindexed.add(volume)
-            raise index.pairs.damage(f"it lacks fragments of log file {volume}")
-        self._kept.add(volume)
-        LOG.warning("log_file_kept", disk=self._name, file=volume)
+        if has_fragment and log_file not in self._reindexed:
+            self._reindexed.add(log_file)
+            raise index.pairs.damage(f"it lacks fragments of log file {log_file}")
+        self._kept.add(log_file)
+        LOG.warning("log_file_kept", disk=self._name, file=log_file)
         return False
 
-    def _contents(self, volume: int) -> tuple[bool, bool]:
+    def _contents(self, log_file: int) -> tuple[bool, bool]:
         """Return whether a file has a fragment, and whether it has other unexplained bytes."""
         log, has_damage = self._log, False
-        read = partial(log.read, volume)
+        read = partial(log.read, log_file)
         try:
-            for start, end in log.extents(volume):
-                for event in scan_volume(
-                    read, disk_id=log.disk_id, volume=volume, start=start, size=end, verify=False
+            for start, end in log.extents(log_file):
+                for event in scan_log_file(
+                    read,
+                    disk_id=log.disk_id,
+                    log_file=log_file,
+                    start=start,
+                    size=end,
+                    verify=False,
                 ):
                     if isinstance(event, Gap):
                         has_damage |= event.damaged

@@ -1,7 +1,7 @@
 """Opens the disks of a storage node and refuses any that are not its own.
 
-Every configured path is first probed read-only, and `ledger.check_disks` decides which may be used.
-Refused and failed paths are listed in `failed`. Calling `open` again picks up disks that were
+Every configured path is first probed read-only, and `disk_list.check_disks` decides which may be
+used. Refused and failed paths are listed in `failed`. Calling `open` again picks up disks that were
 mounted meanwhile or replaced with `cfs node replace-disk`. A disk that had I/O errors, or that a
 newer release wrote to, needs a node restart or a replacement. One that hangs, or rebuilds its
 index, holds up the others for at most `OPEN_S`: it counts as missing until it is done.
@@ -26,10 +26,17 @@ from cfs.core.errors import CfsError, Refused, Unavailable
 from cfs.core.levels import Newer
 from cfs.core.place import stacking
 from cfs.fs.disk.advice import plain, remedy_of
+from cfs.fs.store.disk_list import (
+    DiskList,
+    DiskProbe,
+    OwnedDisk,
+    Verdict,
+    check_disks,
+    follow_moves,
+)
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.identity import identify, read_disk_id, read_identity
 from cfs.fs.store.layout import DiskHandle, DiskPath
-from cfs.fs.store.ledger import DiskProbe, Ledger, OwnedDisk, Verdict, check_disks, follow_moves
 from cfs.fs.store.sharing import Sharing
 from cfs.net.log import LOG
 from cfs.net.ports import Entropy, Threads, WallClock
@@ -46,7 +53,7 @@ _CURABLE = frozenset(
 class DiskOpener:
     """Opens the disks of a storage node.
 
-    Without a `ledger` (disk list), any disk without another owner is accepted.
+    Without a `disk_list` (disk list), any disk without another owner is accepted.
     """
 
     def __init__(
@@ -59,7 +66,7 @@ class DiskOpener:
         disk_threads: Callable[[], Threads],
         clock: WallClock,
         entropy: Entropy,
-        ledger: Ledger | None,
+        disk_list: DiskList | None,
         served: Callable[[], bool],
         cluster_map: Callable[[], ClusterMap | None],
         reserve_bytes: int | None,
@@ -72,7 +79,7 @@ class DiskOpener:
         """The disk directories that were passed in already locked, and that the caller unlocks."""
         self._threads, self._clock, self._entropy = threads, clock, entropy
         self._disk_threads = disk_threads
-        self._ledger = ledger
+        self._disk_list = disk_list
         self._served = served
         self._cluster_map = cluster_map
         self._mount_points: dict[str, str] = {}
@@ -102,7 +109,7 @@ class DiskOpener:
     def has_pending(self) -> bool:
         """Whether another call of `open` may return more disks, or update their list."""
         entries = (self._entry(path, disk) for path, disk in self._disks.copy().items())
-        is_outdated = self._ledger and not set(entries).issubset(self._listed or ())
+        is_outdated = self._disk_list and not set(entries).issubset(self._listed or ())
         return bool(self.failed or self.removed or self._unclaimed or is_outdated)
 
     @property
@@ -123,10 +130,10 @@ class DiskOpener:
     async def open(self, nursery: trio.Nursery) -> list[Disk]:
         """Open all permitted disks that are not yet open, and return them.
 
-        Slow ones are left to tasks in `nursery`. Raises Corrupt and Newer (the ledger), OSError.
+        Slow ones are left to tasks in `nursery`. Raises Corrupt and Newer (the disk list), OSError.
         """
         async with self._changing:
-            listed = await self._threads.run(self._ledger.read) if self._ledger else None
+            listed = await self._threads.run(self._disk_list.read) if self._disk_list else None
             if self._listed is None:
                 self._recall_sharing(listed or ())
             self._listed = listed or ()
@@ -137,13 +144,13 @@ class DiskOpener:
             for path in removed.keys() - self.removed.keys():
                 advice = "delete it from storage.disks, or run cfs node replace-disk"
                 LOG.warning("disk_was_drained", path=path, advice=advice)
-            self.removed = removed if self._ledger else self.removed
+            self.removed = removed if self._disk_list else self.removed
             paths = [path for path in self._paths.values() if path.path not in self.removed]
             return await self._open_paths(paths, nursery)
 
     async def given_up(self) -> list[Disk]:
         """Return the open disks that the operator has replaced. Raises Corrupt, Newer, OSError."""
-        listed = await self._threads.run(self._ledger.read) if self._ledger else None
+        listed = await self._threads.run(self._disk_list.read) if self._disk_list else None
         return self._given_up(listed or ())
 
     async def abandon(self, disks: Collection[Disk], nursery: trio.Nursery) -> None:
@@ -217,7 +224,7 @@ class DiskOpener:
         empty = {probe.path for probe in found if not probe.disk_id}
         disks = self._disks.copy()
         self.sharing.admit([disks[path] for path in empty & disks.keys()], disks.values())
-        await self._threads.run(self._update_ledger, verdict)
+        await self._threads.run(self._update_disk_list, verdict)
         opened, self._unclaimed = self._unclaimed, []
         for name, disk in self._disks.copy().items():
             if disk in opened:
@@ -319,9 +326,11 @@ class DiskOpener:
     # --- blocking
 
     def _list_as_removed(self, entry: OwnedDisk) -> None:
-        if self._ledger is not None:
-            others = [disk for disk in self._ledger.read() or () if disk.disk_id != entry.disk_id]
-            self._ledger.write([*others, entry])
+        if self._disk_list is not None:
+            others = [
+                disk for disk in self._disk_list.read() or () if disk.disk_id != entry.disk_id
+            ]
+            self._disk_list.write([*others, entry])
 
     def _probe(self, path: DiskPath) -> tuple[DiskProbe, DiskHandle | None]:
         if message := self._broken.get(path.path) or self._too_new.get(path.path):
@@ -349,13 +358,15 @@ class DiskOpener:
         ), handle
 
     def _judge(self, probes: list[DiskProbe]) -> Verdict:
-        if self._ledger is None:
+        if self._disk_list is None:
             unusable = {probe.path: probe.unusable for probe in probes if probe.unusable}
             return Verdict(refused=unusable, lost=())
-        listed: Sequence[OwnedDisk] | None = self._ledger.read()
+        listed: Sequence[OwnedDisk] | None = self._disk_list.read()
         if listed and set(moved := follow_moves(listed, probes)) != set(listed):
-            self._ledger.write(listed := moved)
-        return check_disks(listed, probes, served=self._served(), directory=self._ledger.directory)
+            self._disk_list.write(listed := moved)
+        return check_disks(
+            listed, probes, served=self._served(), directory=self._disk_list.directory
+        )
 
     def _open(self, path: DiskPath, handle: DiskHandle | None) -> bool:
         try:
@@ -406,11 +417,11 @@ class DiskOpener:
         if close is not None and path.path not in self._borrowed:
             close()
 
-    def _update_ledger(self, verdict: Verdict) -> None:
+    def _update_disk_list(self, verdict: Verdict) -> None:
         """Update the disk list from the open disks; remove lost disks after recording the loss."""
-        if self._ledger is None or not self._disks:
+        if self._disk_list is None or not self._disks:
             return
-        if self._given_up(self._ledger.read() or ()):
+        if self._given_up(self._disk_list.read() or ()):
             return  # the next poll abandons that disk, and must still find the entry
         if verdict.lost:
             for lost in verdict.lost:
@@ -422,7 +433,7 @@ class DiskOpener:
             except (OSError, CfsError) as error:
                 LOG.error("loss_not_noted", error=str(error), advice="restart this node")
                 return
-        listed = self._ledger.read()
+        listed = self._disk_list.read()
         current = [self._entry(path, disk) for path, disk in self._disks.copy().items()]
         open_ids, paths = {disk.disk_id for disk in current}, {disk.path for disk in current}
         current += [
@@ -437,7 +448,7 @@ class DiskOpener:
         if listed is None and self._served():  # missing disks from an earlier release
             current += [OwnedDisk(disk_id="", path=path) for path in self.failed]
         if set(current) != set(listed or ()):
-            self._ledger.write(current)
+            self._disk_list.write(current)
         self._listed = current
 
 

@@ -1,9 +1,9 @@
-"""Reclaims the space of deleted records: tombstones, hole punching, empty volumes.
+"""Reclaims the space of deleted records: tombstones, hole punching, empty log files.
 
 A deletion becomes final in this order: the tombstone is durable; the index removes the fragment and
-marks its record dead; the blocks are punched; the volume is synced; the dead mark is dropped. A
-volume without fragments, and the tombstones in it, may be removed only when no dead record is left
-unpunched.
+marks its record dead; the blocks are punched; the log file is synced; the dead mark is dropped. A
+log file without fragments, and the tombstones in it, may be removed only when no dead record is
+left unpunched.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from cfs.core.segment.record import (
     encode_tombstones,
 )
 from cfs.fs.store.entry import FragmentEntry
+from cfs.fs.store.fragment_log import FragmentLog, Payload
 from cfs.fs.store.index import FragmentIndex
 from cfs.fs.store.jobs import Delete
-from cfs.fs.store.volume import Payload, VolumeLog
 
 PUNCHES_MAX = 32
 """The maximum number of holes punched in one batch while fragment writes wait.
@@ -47,7 +47,7 @@ def reserve_of(total: int) -> int:
 
 
 def append_or_full(
-    log: VolumeLog, records: Sequence[tuple[Record, Payload]]
+    log: FragmentLog, records: Sequence[tuple[Record, Payload]]
 ) -> list[tuple[int, int]]:
     """Append records to the fragment log; return their locations, or [] if the disk is full.
 
@@ -73,14 +73,14 @@ def tombstones_for(index: FragmentIndex, deletes: Iterable[Delete]) -> list[Tomb
             if index.get(segment, number) == copied:
                 entries[segment, number] = copied
     return [
-        Tombstone(SegmentId(segment), number, entry.volume, entry.offset)
+        Tombstone(SegmentId(segment), number, entry.log_file, entry.offset)
         for (segment, number), entry in entries.items()
         if entry is not None
     ]
 
 
 def append_tombstones(
-    log: VolumeLog, index: FragmentIndex, tombstones: list[Tombstone], now_ns: int
+    log: FragmentLog, index: FragmentIndex, tombstones: list[Tombstone], now_ns: int
 ) -> None:
     """Log fragment deletions as tombstones; on a full disk, first hole-punch the fragments.
 
@@ -97,7 +97,7 @@ def append_tombstones(
             raise NoSpace("the disk is full and deleting needs a block: try again")
 
 
-def append_late_tombstones(log: VolumeLog, tombstones: list[Tombstone], now_ns: int) -> None:
+def append_late_tombstones(log: FragmentLog, tombstones: list[Tombstone], now_ns: int) -> None:
     """Log and sync the tombstones of records whose successors are durable. Raises OSError.
 
     A replay prefers the later record anyway. The tombstones only keep it from mistaking a
@@ -111,12 +111,12 @@ def apply_tombstones(index: FragmentIndex, tombstones: Iterable[Tombstone]) -> N
     """Remove the fragments with durable tombstones from the fragment index."""
     for tombstone in tombstones:
         entry = index.get(tombstone.segment, tombstone.index)
-        location = tombstone.volume, tombstone.offset
-        if entry is not None and (entry.volume, entry.offset) == location:
+        location = tombstone.log_file, tombstone.offset
+        if entry is not None and (entry.log_file, entry.offset) == location:
             index.remove(tombstone.segment, tombstone.index)
 
 
-def punch_dead(log: VolumeLog, index: FragmentIndex, limit: int | None = None) -> None:
+def punch_dead(log: FragmentLog, index: FragmentIndex, limit: int | None = None) -> None:
     """Punch holes over the deleted fragments that still occupy disk blocks. Raises OSError."""
     for location, length in list(islice(index.unpunched.items(), limit)):
         try:
@@ -130,33 +130,33 @@ def punch_dead(log: VolumeLog, index: FragmentIndex, limit: int | None = None) -
         del index.unpunched[location]
 
 
-def list_empty(log: VolumeLog, index: FragmentIndex) -> list[int]:
+def list_empty(log: FragmentLog, index: FragmentIndex) -> list[int]:
     """List the fragment log files that hold only tombstones and can be removed.
 
     The list is empty while a dead record still has blocks. Raises IndexDamaged.
     """
     if index.unpunched:
         return []
-    for volume in (empty := log.numbers_except(index.occupied)):
-        index.require_empty(volume)
+    for log_file in (empty := log.numbers_except(index.occupied)):
+        index.require_empty(log_file)
     return empty
 
 
-def sync_volumes(log: VolumeLog, volumes: Iterable[int]) -> None:
+def sync_log_files(log: FragmentLog, log_files: Iterable[int]) -> None:
     """Sync fragment log files to make their punched holes durable. Raises OSError."""
-    for volume in sorted(set(volumes)):
+    for log_file in sorted(set(log_files)):
         try:
-            log.sync(volume)
+            log.sync(log_file)
         except NotFound:
             continue
 
 
-def remove_volumes(log: VolumeLog, index: FragmentIndex, volumes: list[int]) -> None:
+def remove_log_files(log: FragmentLog, index: FragmentIndex, log_files: list[int]) -> None:
     """Remove empty fragment log files. Raises OSError."""
-    for volume in volumes:
-        log.remove(volume)
-        index.drop_volume(volume)
-    if volumes:
+    for log_file in log_files:
+        log.remove(log_file)
+        index.drop_log_file(log_file)
+    if log_files:
         log.sync_names()
 
 
@@ -171,9 +171,9 @@ def _tombstone_record(tombstones: list[Tombstone], now_ns: int) -> tuple[Record,
     return record, payload
 
 
-def _clear(log: VolumeLog, index: FragmentIndex, tombstones: list[Tombstone]) -> None:
+def _clear(log: FragmentLog, index: FragmentIndex, tombstones: list[Tombstone]) -> None:
     for tombstone in tombstones:
         entry = index.get(tombstone.segment, tombstone.index)
         if entry is not None:
-            log.punch(entry.volume, entry.offset, entry.span)
-    sync_volumes(log, (tombstone.volume for tombstone in tombstones))
+            log.punch(entry.log_file, entry.offset, entry.span)
+    sync_log_files(log, (tombstone.log_file for tombstone in tombstones))

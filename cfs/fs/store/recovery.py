@@ -3,14 +3,15 @@
 Three guarantees, and why they hold:
 
 * *A truncated tail was never acknowledged.* A put or delete is acknowledged after an fdatasync that
-  covers its whole record. Only the active (highest) volume has unsynced bytes, because each volume
-  is synced before the next begins. So after a crash every acknowledged record is intact, and
-  anything after the active volume's last intact record was never synced. Only that is truncated. (A
-  read error in the active volume is raised and never causes truncation.) On a disk that has kept
-  running every byte was synced, so nothing is truncated, however it reads. If an interrupted append
-  does not explain the tail, the disk may have corrupted an acknowledged record: that is a loss.
+  covers its whole record. Only the active (highest) log file has unsynced bytes, because each log
+  file is synced before the next begins. So after a crash every acknowledged record is intact, and
+  anything after the active log file's last intact record was never synced. Only that is truncated.
+  (A read error in the active log file is raised and never causes truncation.) On a disk that has
+  kept running every byte was synced, so nothing is truncated, however it reads. If an interrupted
+  append does not explain the tail, the disk may have corrupted an acknowledged record: that is a
+  loss.
 * *A deleted fragment does not come back.* Its tombstone was durable before the index dropped it and
-  before its blocks were punched. The tombstone's volume is removed only after every dead record's
+  before its blocks were punched. The tombstone's log file is removed only after every dead record's
   blocks are durably free and the index is durable past it. A replay that meets the record meets the
   tombstone later.
 * *No other fragment vanishes.* A tombstone names a position and matches only the record there. The
@@ -18,9 +19,9 @@ Three guarantees, and why they hold:
 
 A record with an intact header and a damaged payload is not indexed. The fragment is either lost or
 was never acknowledged; repairing it is right in both cases, and serving it in neither. The record
-is punched, because a later rebuild would trust its header in a synced volume. Other damage between
-records is skipped, counted and left on the disk. If a tombstone names its position (a half-punched
-hole), it is punched again.
+is punched, because a later rebuild would trust its header in a synced log file. Other damage
+between records is skipped, counted and left on the disk. If a tombstone names its position (a
+half-punched hole), it is punched again.
 
 Lost fragments are recorded in the index (`lost_ms`) in the same commit as the log position after
 them. The root leader sees this in the heartbeat and rebuilds them.
@@ -34,9 +35,9 @@ import errno
 from cfs.core.errors import Corrupt, NoSpace
 from cfs.core.segment.record import ALIGNMENT, RecordKind, aligned, decode_tombstones
 from cfs.fs.store.entry import FragmentEntry
+from cfs.fs.store.fragment_log import FragmentLog
 from cfs.fs.store.index import PENDING_MAX, FragmentIndex
-from cfs.fs.store.scan import Gap, ScannedRecord, is_unfinished, scan_volume
-from cfs.fs.store.volume import VolumeLog
+from cfs.fs.store.scan import Gap, ScannedRecord, is_unfinished, scan_log_file
 
 _WINDOW_BYTES = 1 << 20
 READ_ONLY_PENDING_MAX = 200_000
@@ -47,7 +48,7 @@ class PositionLost(Corrupt):
     """The fragment index refers to log data that is missing, and must be rebuilt from scratch."""
 
 
-def recover(log: VolumeLog, index: FragmentIndex, *, now_ms: int, synced: bool = False) -> None:
+def recover(log: FragmentLog, index: FragmentIndex, *, now_ms: int, synced: bool = False) -> None:
     """Bring a disk's fragment index up to date by replaying its log from the last checkpoint.
 
     A torn tail is truncated, and the index is committed.
@@ -55,7 +56,7 @@ def recover(log: VolumeLog, index: FragmentIndex, *, now_ms: int, synced: bool =
     `synced` means that the disk kept running, so all records were acknowledged and nothing is
     truncated. Raises PositionLost, OSError.
     """
-    volume, offset = _start(log, index)
+    log_file, offset = _start(log, index)
     rebuild = index.position is None
     damage: dict[tuple[int, int], int] = {}
     if rebuild:
@@ -63,9 +64,9 @@ def recover(log: VolumeLog, index: FragmentIndex, *, now_ms: int, synced: bool =
         # durably free, and its tombstone could be removed first.
         for number in log.numbers():
             log.sync(number)
-    for number in [n for n in log.numbers() if n >= volume]:
-        start = offset if number == volume else 0
-        last = _replay_volume(
+    for number in [n for n in log.numbers() if n >= log_file]:
+        start = offset if number == log_file else 0
+        last = _replay_log_file(
             log,
             index,
             number,
@@ -80,46 +81,48 @@ def recover(log: VolumeLog, index: FragmentIndex, *, now_ms: int, synced: bool =
     if damage:
         index.note_loss(now_ms)
     log.sync()  # replay may have indexed records that are only in the page cache
-    for number in [n for n in index.volumes if n not in log]:
-        index.drop_volume(number)
+    for number in [n for n in index.log_files if n not in log]:
+        index.drop_log_file(number)
     _commit(index, log.active, log.end)
 
 
-def recover_in_memory(log: VolumeLog, index: FragmentIndex, *, now_ms: int) -> None:
+def recover_in_memory(log: FragmentLog, index: FragmentIndex, *, now_ms: int) -> None:
     """Replay the log of a read-only disk, and change neither. Raises PositionLost, OSError."""
-    volume, offset = _start(log, index)
+    log_file, offset = _start(log, index)
     damage: dict[tuple[int, int], int] = {}
-    for number in [n for n in log.numbers() if n >= volume]:
-        start = offset if number == volume else 0
-        _replay_volume(
+    for number in [n for n in log.numbers() if n >= log_file]:
+        start = offset if number == log_file else 0
+        _replay_log_file(
             log, index, number, start, damage=damage, verify=True, now_ms=now_ms, read_only=True
         )
     if damage:
         index.note_loss(now_ms)
 
 
-def _commit(index: FragmentIndex, volume: int, end: int) -> None:
-    index.freeze(volume, end)
+def _commit(index: FragmentIndex, log_file: int, end: int) -> None:
+    index.freeze(log_file, end)
     with contextlib.suppress(NoSpace):  # it stays in memory until deletions free space
         index.commit()
 
 
-def _start(log: VolumeLog, index: FragmentIndex) -> tuple[int, int]:
-    missing = [n for n, use in index.volumes.items() if use.fragments and n not in log]
+def _start(log: FragmentLog, index: FragmentIndex) -> tuple[int, int]:
+    missing = [n for n, use in index.log_files.items() if use.fragments and n not in log]
     if missing:
-        raise PositionLost(f"volumes {missing} with live fragments are gone")
+        raise PositionLost(f"log files {missing} with live fragments are gone")
     if index.position is None:
         return 0, 0
-    volume, offset = index.position
-    if volume not in log or log.size(volume) < offset:
-        raise PositionLost(f"volume {volume} is shorter than the index expects ({offset} bytes)")
-    return volume, offset
+    log_file, offset = index.position
+    if log_file not in log or log.size(log_file) < offset:
+        raise PositionLost(
+            f"log file {log_file} is shorter than the index expects ({offset} bytes)"
+        )
+    return log_file, offset
 
 
-def _replay_volume(
-    log: VolumeLog,
+def _replay_log_file(
+    log: FragmentLog,
     index: FragmentIndex,
-    volume: int,
+    log_file: int,
     start: int,
     *,
     damage: dict[tuple[int, int], int],
@@ -133,56 +136,56 @@ def _replay_volume(
     is read past the page cache; see `engine` on failed syncs.
     """
     end = start
-    maybe_unsynced = volume == log.active and verify
-    reader = _Reader(log, volume, tolerant=not maybe_unsynced, stored=maybe_unsynced)
-    events = scan_volume(
+    maybe_unsynced = log_file == log.active and verify
+    reader = _Reader(log, log_file, tolerant=not maybe_unsynced, stored=maybe_unsynced)
+    events = scan_log_file(
         reader,
         disk_id=log.disk_id,
-        volume=volume,
+        log_file=log_file,
         start=start,
-        size=log.size(volume),
+        size=log.size(log_file),
         verify=verify,
     )
     for event in events:
         if isinstance(event, Gap):
             if event.damaged:
-                damage[volume, event.offset] = event.length
+                damage[log_file, event.offset] = event.length
             if event.headed and not reader.failed:  # never punch data that was unreadable
-                index.add_dead(volume, event.offset, event.length)
+                index.add_dead(log_file, event.offset, event.length)
             continue
-        _replay_record(index, volume, event, damage)
+        _replay_record(index, log_file, event, damage)
         end = event.offset + event.record.span
         if read_only and index.pending > READ_ONLY_PENDING_MAX:
             raise OSError(errno.EROFS, "it is read-only, and its index has to be rebuilt")
         if not read_only and index.pending > PENDING_MAX:
-            log.sync(volume)
+            log.sync(log_file)
             if damage:  # a replay that resumes here would not see the damage
                 index.note_loss(now_ms)
-            _commit(index, volume, end)
+            _commit(index, log_file, end)
     return end
 
 
 def _replay_record(
-    index: FragmentIndex, volume: int, scanned: ScannedRecord, damage: dict[tuple[int, int], int]
+    index: FragmentIndex, log_file: int, scanned: ScannedRecord, damage: dict[tuple[int, int], int]
 ) -> None:
     record = scanned.record
     if record.kind in (RecordKind.FRAGMENT, RecordKind.STUB):
         index.insert(
             record.segment,
             record.index,
-            FragmentEntry.of(record, volume, scanned.offset, scanned.payload),
+            FragmentEntry.of(record, log_file, scanned.offset, scanned.payload),
         )
     elif record.kind is RecordKind.TOMBSTONE:
         for dead in decode_tombstones(scanned.payload):
             entry = index.get(dead.segment, dead.index)
-            if entry is not None and (entry.volume, entry.offset) == (dead.volume, dead.offset):
+            if entry is not None and (entry.log_file, entry.offset) == (dead.log_file, dead.offset):
                 index.remove(dead.segment, dead.index)
-            elif length := damage.pop((dead.volume, dead.offset), 0):
-                index.add_dead(dead.volume, dead.offset, length)
+            elif length := damage.pop((dead.log_file, dead.offset), 0):
+                index.add_dead(dead.log_file, dead.offset, length)
 
 
 def _end_active(
-    log: VolumeLog,
+    log: FragmentLog,
     index: FragmentIndex,
     end: int,
     damage: dict[tuple[int, int], int],
@@ -191,25 +194,25 @@ def _end_active(
     rebuild: bool,
 ) -> None:
     """Truncate the active fragment log file at `end`, and record a possible loss before that."""
-    volume = log.active
-    torn = [p for p in damage if p[0] == volume and p[1] >= end]
+    log_file = log.active
+    torn = [p for p in damage if p[0] == log_file and p[1] >= end]
     for location in torn:
         del damage[location]
     # These offsets will be used again.
-    index.drop_dead([p for p in index.dead if p[0] == volume and p[1] >= end])
+    index.drop_dead([p for p in index.dead if p[0] == log_file and p[1] >= end])
     # Without the old index, any tail may have been synced.
     if torn and (rebuild or not _is_unfinished(log, min(torn)[1])):
         index.note_loss(now_ms)
         log.sync()
-        _commit(index, volume, end)  # the truncation removes the evidence
+        _commit(index, log_file, end)  # the truncation removes the evidence
     log.repair_end(end)
 
 
-def _is_unfinished(log: VolumeLog, offset: int) -> bool:
-    volume = log.active
-    read = _Reader(log, volume, tolerant=False, stored=True)
-    size = log.size(volume)
-    return is_unfinished(read, disk_id=log.disk_id, volume=volume, offset=offset, size=size)
+def _is_unfinished(log: FragmentLog, offset: int) -> bool:
+    log_file = log.active
+    read = _Reader(log, log_file, tolerant=False, stored=True)
+    size = log.size(log_file)
+    return is_unfinished(read, disk_id=log.disk_id, log_file=log_file, offset=offset, size=size)
 
 
 class _Reader:
@@ -220,10 +223,10 @@ class _Reader:
     With `tolerant` an unreadable block reads as 0xff: no record, no hole.
     """
 
-    def __init__(self, log: VolumeLog, volume: int, *, tolerant: bool, stored: bool) -> None:
+    def __init__(self, log: FragmentLog, log_file: int, *, tolerant: bool, stored: bool) -> None:
         self.failed = False
         self._log = log
-        self._volume = volume
+        self._log_file = log_file
         self._tolerant = tolerant
         self._read = self._windowed if stored else self._cached
         self._window = b""
@@ -252,13 +255,13 @@ class _Reader:
         return self._read(offset, length)  # retry once
 
     def _cached(self, offset: int, length: int) -> bytes:
-        return self._log.read(self._volume, offset, length)
+        return self._log.read(self._log_file, offset, length)
 
     def _windowed(self, offset: int, length: int) -> bytes:
         at = offset - self._window_at
         if at < 0 or at + length > len(self._window):
             kept = self._window[at:] if at >= 0 else b""  # reading it again would cost a seek
             size = aligned(max(length - len(kept), _WINDOW_BYTES))
-            self._window = kept + self._log.read_stored(self._volume, offset + len(kept), size)
+            self._window = kept + self._log.read_stored(self._log_file, offset + len(kept), size)
             self._window_at, at = offset, 0
         return self._window[at : at + length]

@@ -55,15 +55,15 @@ class Gap(msgspec.Struct, frozen=True):
     """Whether the damaged range is a fragment with a valid header and a corrupt payload."""
 
 
-def scan_volume(
-    read: Read, *, disk_id: bytes, volume: int, start: int, size: int, verify: bool
+def scan_log_file(
+    read: Read, *, disk_id: bytes, log_file: int, start: int, size: int, verify: bool
 ) -> Iterator[ScannedRecord | Gap]:
     """Yield the records and gaps of `[start, size)`; the last record may lack its padding."""
     offset = start
     while offset < size:
-        record = _record_at(read, disk_id, volume, offset, size)
+        record = _record_at(read, disk_id, log_file, offset, size)
         if record is None:
-            gap = _gap_at(read, disk_id, volume, offset, size)
+            gap = _gap_at(read, disk_id, log_file, offset, size)
         elif (payload := _payload(read, record, offset, verify=verify)) is None:
             gap = Gap(
                 offset,
@@ -79,13 +79,13 @@ def scan_volume(
         offset += gap.length
 
 
-def is_unfinished(read: Read, *, disk_id: bytes, volume: int, offset: int, size: int) -> bool:
+def is_unfinished(read: Read, *, disk_id: bytes, log_file: int, offset: int, size: int) -> bool:
     """Return whether an interrupted append explains the invalid record at `offset`.
 
     Such an append leaves a short file or sectors of zeroes, but no other wrong bytes.
     """
     header = read(offset, HEADER_BYTES_MAX)
-    record = decode_header(header, place_of(disk_id, volume, offset))
+    record = decode_header(header, place_of(disk_id, log_file, offset))
     if record is None:
         return len(header) < HEADER_BYTES_MAX or not any(header[:_SECTOR])
     if offset + record.span > size:
@@ -100,8 +100,8 @@ def is_unfinished(read: Read, *, disk_id: bytes, volume: int, offset: int, size:
     return True
 
 
-def _record_at(read: Read, disk_id: bytes, volume: int, offset: int, size: int) -> Record | None:
-    record = decode_header(read(offset, HEADER_BYTES_MAX), place_of(disk_id, volume, offset))
+def _record_at(read: Read, disk_id: bytes, log_file: int, offset: int, size: int) -> Record | None:
+    record = decode_header(read(offset, HEADER_BYTES_MAX), place_of(disk_id, log_file, offset))
     if record is None or offset + record.length > size:
         return None
     return record
@@ -117,7 +117,7 @@ def _payload(read: Read, record: Record, offset: int, *, verify: bool) -> bytes 
     return payload if needed else b""
 
 
-def _gap_at(read: Read, disk_id: bytes, volume: int, offset: int, size: int) -> Gap:
+def _gap_at(read: Read, disk_id: bytes, log_file: int, offset: int, size: int) -> Gap:
     """Return the gap that extends from `offset` to the next valid fragment log record."""
     damaged = False
     at = offset
@@ -133,7 +133,7 @@ def _gap_at(read: Read, disk_id: bytes, volume: int, offset: int, size: int) -> 
                 candidate = at + inner
                 if (
                     candidate > offset
-                    and _record_at(read, disk_id, volume, candidate, size) is not None
+                    and _record_at(read, disk_id, log_file, candidate, size) is not None
                 ):
                     damaged = damaged or chunk[:inner] != bytes(inner)
                     return Gap(offset, candidate - offset, damaged)

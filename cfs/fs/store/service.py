@@ -70,10 +70,10 @@ from cfs.core.segment.record import PAYLOAD_BYTES_MAX, aligned, record_length
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.confinement import Writers, check_tenant_put, reaches
 from cfs.fs.store.dedupe.service import DedupeService
+from cfs.fs.store.disk_list import DiskList
 from cfs.fs.store.entry import FragmentEntry, recent_ns
 from cfs.fs.store.jobs import Buffer, Delete, Put
 from cfs.fs.store.layout import DiskHandle, DiskPath
-from cfs.fs.store.ledger import Ledger
 from cfs.fs.store.locator import Located, held, locate, locate_now, on_each
 from cfs.fs.store.opener import DiskOpener
 from cfs.fs.store.record_image import RecordImage
@@ -120,7 +120,7 @@ class StorageService:
         entropy: Entropy,
         cluster_map: Callable[[], ClusterMap | None],
         reserve_bytes: int | None = None,
-        ledger: Ledger | None = None,
+        disk_list: DiskList | None = None,
         is_writer: Callable[[Writer], Awaitable[bool]] | None = None,
         disk_threads: Callable[[], Threads] | None = None,
         added_disks: Callable[[], Sequence[DiskPath]] = tuple,
@@ -143,7 +143,7 @@ class StorageService:
             disk_threads=self._disk_threads,
             clock=clock,
             entropy=entropy,
-            ledger=ledger,
+            disk_list=disk_list,
             served=self._has_served,
             cluster_map=cluster_map,
             reserve_bytes=reserve_bytes,
@@ -249,7 +249,7 @@ class StorageService:
             await locate(self.committers, segment, index)
             if (located := locate_now(self.committers, segment, index)) and not located.entry.stub:
                 committer, _, entry = located
-                if (path := committer.disk.volume_path(entry.volume)) is not None:
+                if (path := committer.disk.log_path(entry.log_file)) is not None:
                     return path, entry.payload_at, entry.payload_length
         return None
 

@@ -77,13 +77,13 @@ class Compactor:
 
     def _survey(self) -> None:
         log, index = self._disk.log, self._disk.index
-        needed = _span(index.total) // log.volume_bytes_max + 1
+        needed = _span(index.total) // log.file_bytes_max + 1
         sparse = {}
         if len(index.occupied) > 2 * needed + SPARE_FILES:
             sparse = {
                 number: use
-                for number, use in index.volumes.copy().items()
-                if 0 < _span(use) * SPARSE_DIVISOR <= log.volume_bytes_max and number != log.active
+                for number, use in index.log_files.copy().items()
+                if 0 < _span(use) * SPARSE_DIVISOR <= log.file_bytes_max and number != log.active
             }
         sparse |= self._wasteful()
         quiet = [number for number, use in sparse.items() if self._sparse.get(number) == use]
@@ -92,14 +92,14 @@ class Compactor:
 
     def _wasteful(self) -> dict[int, Use]:
         """Return the joined files from which enough has been deleted."""
-        log, volumes = self._disk.log, self._disk.index.volumes
+        log, log_files = self._disk.log, self._disk.index.log_files
         for _ in range(min(STEP_FILES, len(self._unasked))):
             with suppress(NotFound, OSError):
                 if log.is_joined(number := self._unasked.pop()):
                     self._joined.add(number)
-        most = log.volume_bytes_max - log.volume_bytes_max // JOINED_DIVISOR
+        most = log.file_bytes_max - log.file_bytes_max // JOINED_DIVISOR
         self._joined = {number for number in self._joined if number in log}
-        uses = ((number, volumes.get(number, Use())) for number in self._joined - {log.active})
+        uses = ((number, log_files.get(number, Use())) for number in self._joined - {log.active})
         return {number: use for number, use in uses if 0 < _span(use) <= most}
 
 
@@ -125,7 +125,7 @@ class HolePuncher:
         return True
 
     def _is_bloated(self, number: int) -> bool:
-        log, use = self._disk.log, self._disk.index.volumes.get(number, Use())
+        log, use = self._disk.log, self._disk.index.log_files.get(number, Use())
         slack = max(SLACK_BYTES_MIN, log.size(number) // SLACK_DIVISOR)
         return log.allocated_to(number) > _span(use) + slack
 

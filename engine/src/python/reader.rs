@@ -163,7 +163,7 @@ struct DeviceEvents {
     failed: Vec<u64>,
     requests: Vec<Vec<u8>>,
     wanted: Vec<(u64, u64)>,
-    turn_ended: bool,
+    shift_ended: bool,
 }
 
 impl Device {
@@ -190,8 +190,8 @@ impl Device {
         Ok(contain(|| Ok(device.offer(request, end))).unwrap_or(false))
     }
 
-    fn take_turn(&self) -> PyResult<()> {
-        self.open().map(fuse::Device::take_turn)
+    fn begin_shift(&self) -> PyResult<()> {
+        self.open().map(fuse::Device::begin_shift)
     }
 
     fn take_writes(
@@ -221,7 +221,7 @@ impl Device {
                 Event::Request(request) => events.requests.push(request),
                 Event::Failed(ino) => events.failed.push(ino),
                 Event::Wanted(ino, offset) => events.wanted.push((ino, offset)),
-                Event::TurnEnded => events.turn_ended = true,
+                Event::ShiftEnded => events.shift_ended = true,
             }
         }
         Ok(events)

@@ -63,8 +63,8 @@ impl Server {
         self.0.locations.lookups.take().into_iter().map(Lookup).collect()
     }
 
-    fn found(&self, lookup: &Lookup, volume: PathBuf, at: u64, length: u32) {
-        self.0.locations.found(&lookup.0, &volume, at, length);
+    fn found(&self, lookup: &Lookup, log_file: PathBuf, at: u64, length: u32) {
+        self.0.locations.found(&lookup.0, &log_file, at, length);
     }
 
     fn puts_fileno(&self) -> RawFd {

@@ -1,4 +1,4 @@
-//! A cache of where fragments lie in the node's volume files.
+//! A cache of where fragments lie in the node's log files.
 //!
 //! Python owns the fragment index. It answers each miss, and invalidates the segments that a commit
 //! deletes or rewrites. A read that races with a deletion returns zeroes, which fail the client's
@@ -28,7 +28,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 struct Location {
     /// The index as requested. A node holds one fragment of a segment, except during a move.
     index: u16,
-    volume: Arc<Path>,
+    log_file: Arc<Path>,
     at: u64,
     length: u32,
 }
@@ -49,7 +49,7 @@ impl Lookup {
 #[derive(Default)]
 struct Cache {
     by_segment: HashMap<SegmentId, Location>,
-    volumes: HashSet<Arc<Path>>,
+    log_files: HashSet<Arc<Path>>,
 }
 
 pub struct Locations {
@@ -64,14 +64,14 @@ impl Locations {
     }
 
     /// Answer a lookup with the position of the fragment's payload.
-    pub fn found(&self, lookup: &Lookup, volume: &Path, at: u64, length: u32) {
+    pub fn found(&self, lookup: &Lookup, log_file: &Path, at: u64, length: u32) {
         let mut cache = self.cache.write();
-        if cache.by_segment.len() + cache.volumes.len() >= limit(LOCATIONS_MAX, 3) {
+        if cache.by_segment.len() + cache.log_files.len() >= limit(LOCATIONS_MAX, 3) {
             *cache = Cache::default();
         }
-        let volume = cache.volumes.get(volume).cloned().unwrap_or_else(|| volume.into());
-        cache.volumes.insert(volume.clone());
-        let location = Location { index: lookup.index, volume, at, length };
+        let log_file = cache.log_files.get(log_file).cloned().unwrap_or_else(|| log_file.into());
+        cache.log_files.insert(log_file.clone());
+        let location = Location { index: lookup.index, log_file, at, length };
         cache.by_segment.insert(lookup.segment, location.clone());
         let _ = lookup.reply.send(Some(location)); // the connection may have stopped waiting
     }
@@ -80,7 +80,7 @@ impl Locations {
         self.cache.write().by_segment.remove(segment);
     }
 
-    /// Close the volume files, so that removed ones are freed. Reads reopen them.
+    /// Close the log files, so that removed ones are freed. Reads reopen them.
     ///
     /// Freeing a file waits for its disk, so neither the caller nor the lock may wait for it.
     pub fn close_files(&self) {
@@ -96,7 +96,7 @@ impl Locations {
         if offset + out.len() as u64 > u64::from(location.length) {
             return Err(ErrorKind::InvalidInput.into());
         }
-        self.open(&location.volume)?.read_exact_at(out, location.at + offset)
+        self.open(&location.log_file)?.read_exact_at(out, location.at + offset)
     }
 
     fn locate(&self, request: &Request) -> Option<Location> {
@@ -109,15 +109,15 @@ impl Locations {
         })
     }
 
-    fn open(&self, volume: &Arc<Path>) -> io::Result<Arc<File>> {
-        if let Some(file) = self.files.lock().get(volume) {
+    fn open(&self, log_file: &Arc<Path>) -> io::Result<Arc<File>> {
+        if let Some(file) = self.files.lock().get(log_file) {
             return Ok(file.clone());
         }
-        let file = Arc::new(File::open(volume)?);
+        let file = Arc::new(File::open(log_file)?);
         if self.files.lock().len() >= limit(OPEN_FILES_MAX, 1) {
             self.close_files();
         }
-        self.files.lock().insert(volume.clone(), file.clone());
+        self.files.lock().insert(log_file.clone(), file.clone());
         Ok(file)
     }
 }

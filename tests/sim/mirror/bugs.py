@@ -8,7 +8,7 @@ from unittest import mock
 from msgspec.structs import replace
 
 from cfs.core.mirror import lineage, machine, proof
-from cfs.fs.meta.mirror import copies, escrow, keeper, replay, sources
+from cfs.fs.meta.mirror import copies, driver, escrow, replay, sources
 from cfs.fs.meta.mirror.copy_format import LogSizes
 from cfs.fs.meta.state.group_record import decode_group
 from cfs.fs.recovery import mirror_redo
@@ -68,13 +68,13 @@ BUGS = {
         ("revert_system", "mount_late"),
     ),
     "a copy is compared with the present state": Bug(
-        _patch(keeper.Survey, "verdict", _judge_by_the_present), ("revert_system", "mount_late")
+        _patch(driver.Survey, "verdict", _judge_by_the_present), ("revert_system", "mount_late")
     ),
     "a copy speaks for itself": Bug(
         _patch(proof, "doubts", lambda *_: ()), ("unmount", "kill_disk")
     ),
     "changes are acknowledged without a copy": Bug(
-        _patch(keeper.Mirror, "must_wait", False), ("mount_late", "remove_directory")
+        _patch(driver.Mirror, "must_wait", False), ("mount_late", "remove_directory")
     ),
     "a stale read stays in the copies": Bug(
         _patch(mirror_redo, "plan", lambda _: []), ("stale_record",)

@@ -25,7 +25,7 @@ from cfs.fs.meta.log.wal_format import Kind, Record
 from cfs.fs.meta.mirror import history
 from cfs.fs.meta.mirror.copies import DataDisk
 from cfs.fs.meta.mirror.copy_format import MOVED, Owner
-from cfs.fs.meta.mirror.keeper import Mirror, Need
+from cfs.fs.meta.mirror.driver import Mirror, Need
 from cfs.fs.meta.mirror.survey import MasterKey, Members
 from cfs.fs.meta.state.group_record import (
     GroupRecord,

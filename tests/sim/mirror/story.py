@@ -19,8 +19,8 @@ from cfs.core import levels
 from cfs.core.errors import CfsError, Corrupt, NotFound, Refused
 from cfs.core.mirror.machine import RENEW_S, RETRY_S
 from cfs.fs.meta.log.wal import LogFailed
-from cfs.fs.meta.mirror import copies, keeper, replay, sources
-from cfs.fs.meta.mirror.keeper import MustRestore
+from cfs.fs.meta.mirror import copies, driver, replay, sources
+from cfs.fs.meta.mirror.driver import MustRestore
 from tests.sim.mirror import oracle
 from tests.sim.mirror.machine import SLOT, TALLY, Machine, PowerCut
 
@@ -333,11 +333,11 @@ def failure(seed, **options):
 def tiny_pieces():
     """Make the mirror pause often, so that faults meet it in the middle of its tasks."""
     with (
-        mock.patch.object(keeper, "advance", _advance),
+        mock.patch.object(driver, "advance", _advance),
         mock.patch.object(sources, "PIECE_BYTES", 300),
         mock.patch.object(replay, "KEYS_MAX", 40),
         mock.patch.object(copies, "LOG"),
-        mock.patch.object(keeper, "LOG"),
+        mock.patch.object(driver, "LOG"),
     ):
         yield
 

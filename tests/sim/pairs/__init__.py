@@ -7,7 +7,7 @@ fault destroyed it or its owner gave it up, and protection that was on is still 
 
 run          draws a seed's features and steps, and counts the pairs of features that ran
 rig          the sites of one run, and the checks of the invariant
-ledger       the data and protection that users were promised, and where the data was last intact
+oracle       the data and protection that users were promised, and where the data was last intact
 site         one small cluster: its clients, commands and buckets
 survey       finds the intact data of a site or a backup repository by reading it
 s3           signed requests to an S3 gateway

@@ -33,8 +33,8 @@ async def assign(rig: Rig, directory: str = "") -> bool:
 
 async def assign_new(rig: Rig) -> bool:
     """Write a file in a new directory, and give that a class."""
-    directory = f"{rig.ledger.top}/{rig.new_name('d')}"
-    await steps.write_file(rig, f"{directory}/{rig.new_name('f')}", rig.ledger.new_blocks(6))
+    directory = f"{rig.oracle.top}/{rig.new_name('d')}"
+    await steps.write_file(rig, f"{directory}/{rig.new_name('f')}", rig.oracle.new_blocks(6))
     return await assign(rig, directory)
 
 

@@ -437,4 +437,4 @@ class DeleterRun:
             self.trace.line(f"step {getattr(step, 'func', step).__name__}")
             self.report.operations += 1
             self.report.checked += await step(self.rig)
-            self.rig.ledger.release_unpromised()
+            self.rig.oracle.release_unpromised()

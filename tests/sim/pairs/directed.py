@@ -8,7 +8,7 @@ import trio
 
 from cfs.fs.recovery import path_restore
 from tests.sim.pairs import mishaps, steps
-from tests.sim.pairs.ledger import BACKUPS
+from tests.sim.pairs.oracle import BACKUPS
 from tests.sim.pairs.rig import Rig
 from tests.sim.pairs.site import REPOSITORY
 from tests.sim.pairs.timers import SCHEDULE_S
@@ -31,7 +31,7 @@ async def _require_complete_secondary(rig: Rig) -> bool:
     for _ in range(10):
         await steps.wait(rig)
         await rig.check()
-        if rig.ledger.intact[rig.secondary.name] >= rig.promises.current():
+        if rig.oracle.intact[rig.secondary.name] >= rig.promises.current():
             return True
     rig.require(False, "the secondary does not fetch what the primary can read again")
     return False
@@ -43,7 +43,7 @@ async def _restore_from_expiring_backup(rig: Rig) -> bool:
     async def restore() -> None:
         command = await rig.primary.backup("restore", "--path", path, "--to", f"{path}.restored")
         rig.require(not command.code, f"a running restore has lost its backup: {command.lines}")
-        rig.ledger.set_file(f"{path}.restored", rig.promises.live[path])
+        rig.oracle.set_file(f"{path}.restored", rig.promises.live[path])
 
     async with (
         trio.open_nursery() as nursery,

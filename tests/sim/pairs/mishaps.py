@@ -13,11 +13,11 @@ from cfs.core.api.cluster import NodeState
 from cfs.core.errors import Refused
 from cfs.fs.recovery import restore
 from cfs.fs.recovery.first_start import take_newer_state
-from cfs.fs.store import volume
+from cfs.fs.store import fragment_log
 from tests.sim.disks import ProcessDirectory, SimStore
 from tests.sim.machine import Machine, MemoryNote
 from tests.sim.pairs import protections, steps
-from tests.sim.pairs.ledger import BACKUPS, Promises
+from tests.sim.pairs.oracle import BACKUPS, Promises
 from tests.sim.pairs.rig import Rig
 from tests.sim.pairs.shell import S3_OPTIONS
 from tests.sim.pairs.site import MASTER_KEY, REPOSITORY, Site
@@ -95,7 +95,9 @@ async def damage_disks(rig: Rig) -> bool:
     """Corrupt the end of every fragment at the primary, which no parity can repair."""
     await _begin(rig)
     for machine, _, entry in rig.primary.fragments():
-        machine.disk.flip(volume._name(entry.volume), entry.payload_at + entry.payload_length - 1)
+        machine.disk.flip(
+            fragment_log._name(entry.log_file), entry.payload_at + entry.payload_length - 1
+        )
     await rig.accept_damage(rig.primary.name)
     return True
 
@@ -163,8 +165,8 @@ async def let_days_pass(rig: Rig) -> None:
     rig.require(not command.code, f"the new time is not accepted: {command.lines}")
     rig.promises.trash.clear()
     rig.promises.versions.clear()
-    rig.ledger.stranded.trash.clear()
-    rig.ledger.stranded.versions.clear()
+    rig.oracle.stranded.trash.clear()
+    rig.oracle.stranded.versions.clear()
 
 
 async def check_locks(rig: Rig) -> bool:
@@ -180,7 +182,7 @@ async def check_locks(rig: Rig) -> bool:
 async def back_up_metadata(rig: Rig) -> bool:
     command = await rig.primary.cfs("admin", "backup", METADATA, *S3_OPTIONS)
     rig.require(not command.code, f"no metadata backup: {command.lines}")
-    rig.saved = rig.ledger.save()
+    rig.saved = rig.oracle.save()
     return True
 
 
@@ -191,9 +193,9 @@ async def restore_metadata(rig: Rig) -> bool:
     site = rig.primary
     machine = await lose_and_restore(rig)
     await first_start(rig, machine)
-    rig.ledger.roll_back(site.name, rig.saved)
+    rig.oracle.roll_back(site.name, rig.saved)
     if any(name.startswith(site.tier) for name in rig.removed):
-        rig.ledger.give_up(site.name)  # the damage may have hit what only this backup refers to
+        rig.oracle.give_up(site.name)  # the damage may have hit what only this backup refers to
     rig.is_held, rig.held_data = True, _stored_data(rig)
     await resume(rig, site)
     await rig.check()
@@ -261,8 +263,8 @@ async def release(rig: Rig) -> bool:
         any("cfs admin release" in p for p in await rig.primary.problems()), "no hold shows"
     )
     rig.require(not (await rig.primary.cfs("admin", "release")).code, "the release failed")
-    rig.ledger.stranded, rig.is_held, rig.saved = Promises(), False, None
-    rig.ledger.release_unpromised()
+    rig.oracle.stranded, rig.is_held, rig.saved = Promises(), False, None
+    rig.oracle.release_unpromised()
     count = max(site.cluster.newest_map().shard_count for site in rig.sites)
     if rig.primary.cluster.newest_map().shard_count < count:  # as the status then advises
         await rig.primary.job("shard_count_set", count=count)

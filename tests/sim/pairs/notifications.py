@@ -94,8 +94,8 @@ async def subscribe(rig: Rig) -> bool:
     """Define the target and the rule, unless a recovery has left them in place."""
     rig.receivers = rig.receivers or Receivers(rig)
     for site in rig.sites:
-        await add_target(site, PIPELINE, split_path(rig.ledger.top)[0] or "default")
-    await set_rules(rig.primary, rig.ledger.top, PIPELINE)
+        await add_target(site, PIPELINE, split_path(rig.oracle.top)[0] or "default")
+    await set_rules(rig.primary, rig.oracle.top, PIPELINE)
     return True
 
 
@@ -104,7 +104,7 @@ async def announce(rig: Rig) -> bool:
     await subscribe(rig)
     key, receivers = f"{rig.new_name('d')}/{rig.new_name('f')}", rig.receivers
     receivers.down.add(PIPELINE)
-    await steps.write_file(rig, f"{rig.ledger.top}/{key}", rig.ledger.new_blocks(1))
+    await steps.write_file(rig, f"{rig.oracle.top}/{key}", rig.oracle.new_blocks(1))
     await trio.sleep(1)
     receivers.down.clear()
     await receivers.until(lambda: key in receivers.keys(PIPELINE), f"no event for {key}")

@@ -57,7 +57,7 @@ async def check_locks(rig: Rig, site: Site) -> None:
             if b">Enabled<" not in (await s3.request("GET", "", f"{setting}=")).body:
                 violations += [f"{setting} is off"]
         for version in rig.promises.versions:
-            if await read_version(s3, rig.ledger, version) not in (version.block, None):
+            if await read_version(s3, rig.oracle, version) not in (version.block, None):
                 violations.append(f"{version} has other contents")
             if version.locked:
                 reply = await s3.request("DELETE", version.key, f"versionId={version.id}")
@@ -83,7 +83,7 @@ async def check_replica(rig: Rig) -> None:
     """Check that the secondary gets all that the primary can read, unless a problem is reported."""
     if (secondary := rig.secondary) is None:
         return
-    intact, damaged = rig.ledger.intact, rig.ledger.damaged
+    intact, damaged = rig.oracle.intact, rig.oracle.damaged
     for _ in range(3):
         lacking = intact[rig.primary.name] - intact[secondary.name] - damaged[secondary.name]
         if not lacking:

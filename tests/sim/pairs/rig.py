@@ -20,7 +20,7 @@ from cfs.fs.node import meta_node
 from tests.sim.cluster import Cluster, Shape
 from tests.sim.network import Network
 from tests.sim.pairs import shell, survey, timers
-from tests.sim.pairs.ledger import BACKUPS, Ledger, Promises
+from tests.sim.pairs.oracle import BACKUPS, Oracle, Promises
 from tests.sim.pairs.site import MASTER_KEY, REPOSITORY, Site
 from tests.sim.sites import A, B, SimLinks
 from tests.sim.trace import Trace
@@ -39,12 +39,12 @@ class Violation(AssertionError):
 
 
 class Rig:
-    """A primary site, perhaps a secondary, their buckets, and the ledger of their data."""
+    """A primary site, perhaps a secondary, their buckets, and the oracle of their data."""
 
     def __init__(self, seed: str, shape: Shape, clock: Any, trace: Trace) -> None:
         self.seed, self.shape, self.clock, self.trace = seed, shape, clock, trace
         self.rng = random.Random(f"{seed}/steps")
-        self.ledger = Ledger(seed)
+        self.oracle = Oracle(seed)
         self.network = Network(clock, random.Random(f"{seed}/network"), trace)
         self.s3 = self.network.s3
         self.primary = self.new_site(A, shape)
@@ -84,7 +84,7 @@ class Rig:
 
     @property
     def promises(self) -> Promises:
-        return self.ledger.promises
+        return self.oracle.promises
 
     @property
     def sites(self) -> list[Site]:
@@ -128,14 +128,14 @@ class Rig:
                 if in_volume:
                     created = await self.primary.command("volume_create", name="main")
                     self.volume_numbers.add(created["number"])
-                    self.ledger.top = "/.volumes/main/data"
+                    self.oracle.top = "/.volumes/main/data"
                 await self.primary.client(self._make_top)
                 yield
                 self.trace.end()
                 self.nursery.cancel_scope.cancel()
 
     async def _make_top(self, files: Any) -> None:
-        top = await files.make_directories(self.ledger.top)
+        top = await files.make_directories(self.oracle.top)
         await files.setxattr(top.ino, SPREAD_XATTR, b"1")
 
     @contextlib.contextmanager
@@ -185,18 +185,18 @@ class Rig:
 
     def never_damaged(self) -> set[int]:
         """Return the primary's blocks that no fault has touched at any site."""
-        damaged = (self.ledger.damaged[site.name] for site in self.sites)
-        return self.ledger.intact[self.primary.name].difference(*damaged)
+        damaged = (self.oracle.damaged[site.name] for site in self.sites)
+        return self.oracle.intact[self.primary.name].difference(*damaged)
 
     # --- the invariant
 
     async def check(self) -> None:
         """Raise Violation if a place has lost a promised block, and record what each has gained."""
         self.s3.unreachable.clear()
-        self.ledger.release_unpromised()
+        self.oracle.release_unpromised()
         for site in self.sites:
             await self._check_place(site.name)
-        if self.has_backups or self.ledger.intact[BACKUPS]:
+        if self.has_backups or self.oracle.intact[BACKUPS]:
             await self._check_place(BACKUPS)
         lost = self.last_objects - self.s3.objects.keys()
         self.require(not lost, f"{sorted(lost)} were deleted, although the disks are damaged")
@@ -206,19 +206,19 @@ class Rig:
 
     async def backups(self) -> dict[int, tuple[set[int], bool]]:
         """Return the blocks of each backup, and whether it is whole."""
-        return await survey.of_backups(self.primary, self.ledger, self.master_key)
+        return await survey.of_backups(self.primary, self.oracle, self.master_key)
 
     async def accept_damage(self, place: str) -> None:
         """Record what a fault has just destroyed at a place. `check` must precede the fault."""
         found, is_whole = await self._look(place)
-        self.ledger.damaged[place] |= self.ledger.intact[place] - found
-        self.ledger.intact[place] = found
+        self.oracle.damaged[place] |= self.oracle.intact[place] - found
+        self.oracle.intact[place] = found
         if place == BACKUPS:
             self.has_whole_backup = is_whole
 
     def stored(self, place: str, blocks: Iterable[int]) -> None:
         """Record that the product has acknowledged storing blocks at a place."""
-        self.ledger.intact[place].update(blocks)
+        self.oracle.intact[place].update(blocks)
 
     def succeeded(self, done: bool, what: object) -> bool:  # noqa: FBT001
         """Return the outcome of a command that may fail only after a mishap."""
@@ -230,7 +230,7 @@ class Rig:
             raise Violation(violation)
 
     async def _check_place(self, place: str) -> None:
-        intact = self.ledger.intact
+        intact = self.oracle.intact
         found, is_whole = await self._look(place)
         self.trace.line(f"{place} has blocks {sorted(found)}")
         if intact[place] - found or (place == BACKUPS and self.has_whole_backup > is_whole):
@@ -252,10 +252,10 @@ class Rig:
             backups = by_number.values()
             found = set().union(*(blocks for blocks, _ in backups))
             if by_number:  # a block that a rollback has revived counts from its next backup
-                found &= self.ledger.intact[place] | by_number[max(by_number)][0]
-            return found & self.ledger.promised(place), any(whole for _, whole in backups)
+                found &= self.oracle.intact[place] | by_number[max(by_number)][0]
+            return found & self.oracle.promised(place), any(whole for _, whole in backups)
         site = next(site for site in self.sites if site.name == place)
-        live, found = await survey.of_site(site, self.ledger)
+        live, found = await survey.of_site(site, self.oracle)
         if site is self.primary:
             self._compare(live)
         return found, False

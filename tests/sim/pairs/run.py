@@ -161,7 +161,7 @@ class PairsRun:
                     continue
             except steps.StaysFailedOver:
                 return
-            rig.ledger.release_unpromised()
+            rig.oracle.release_unpromised()
             volumes.check_keys(rig)
             rights.check(rig)
             notifications.check(rig)

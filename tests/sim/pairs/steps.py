@@ -1,4 +1,4 @@
-"""The steps of users and administrators. Each step keeps the ledger up to date.
+"""The steps of users and administrators. Each step keeps the oracle up to date.
 
 A step returns whether it took effect. It does nothing if its preconditions do not hold.
 """
@@ -26,7 +26,7 @@ from cfs.fs.trash.client_calls import ClientCalls
 from cfs.fs.trash.undelete import Outcome, undelete_at
 from tests.sim.clocks import EPOCH_NS
 from tests.sim.pairs import protections, survey
-from tests.sim.pairs.ledger import BACKUPS, BLOCK, Blocks, Tree, Version
+from tests.sim.pairs.oracle import BACKUPS, BLOCK, Blocks, Tree, Version
 from tests.sim.pairs.rig import TINY, Rig
 from tests.sim.pairs.s3 import BUCKET, S3
 from tests.sim.pairs.shell import call_blocking
@@ -49,22 +49,22 @@ async def write(rig: Rig, count: int = 0) -> bool:
     if len(rig.promises.live) >= FILES_MAX:
         return False
     directories = [
-        f"{rig.ledger.top}/{rig.new_name('d')}",
+        f"{rig.oracle.top}/{rig.new_name('d')}",
         *map(posixpath.dirname, rig.promises.live),
     ]
     directory = rig.rng.choice(directories[:2])
     path = f"{directory}/{rig.new_name('f')}"
-    await write_file(rig, path, rig.ledger.new_blocks(count or rig.rng.choice((1, 6, 6, 10))))
+    await write_file(rig, path, rig.oracle.new_blocks(count or rig.rng.choice((1, 6, 6, 10))))
     return True
 
 
 async def write_file(rig: Rig, path: str, blocks: Blocks) -> None:
     async def work(files: Any) -> None:
         await files.make_directories(posixpath.dirname(path))
-        await files.write_file(path, rig.ledger.data(blocks), sync=True)
+        await files.write_file(path, rig.oracle.data(blocks), sync=True)
 
     await rig.primary.client(work)
-    rig.ledger.set_file(path, blocks)
+    rig.oracle.set_file(path, blocks)
     rig.stored(rig.primary.name, blocks)
 
 
@@ -90,8 +90,8 @@ async def rename(rig: Rig) -> bool:
         await files.rename(parent, name.encode(), parent, new.encode())
 
     await rig.primary.client(work)
-    rig.ledger.set_file(f"{directory}/{new}", rig.promises.live[path])
-    rig.ledger.set_file(path, None)
+    rig.oracle.set_file(f"{directory}/{new}", rig.promises.live[path])
+    rig.oracle.set_file(path, None)
     return True
 
 
@@ -108,7 +108,7 @@ async def delete(rig: Rig, path: str = "") -> bool:
     ino = await rig.primary.client(work)
     if protections.TRASH in rig.promises.protections:
         rig.promises.trash[ino] = rig.promises.live[path]
-    rig.ledger.set_file(path, None)
+    rig.oracle.set_file(path, None)
     return True
 
 
@@ -120,23 +120,23 @@ async def wait(_rig: Rig, seconds: float = SETTLE_S) -> bool:
 
 def _any_file(rig: Rig) -> str:
     """Choose a file. Damaged ones are preferred, because they have the fewest copies."""
-    live, damaged = rig.promises.live, rig.ledger.damaged[rig.primary.name]
+    live, damaged = rig.promises.live, rig.oracle.damaged[rig.primary.name]
     paths = [*live, *(path for path in live if damaged.intersection(live[path]))]
     return rig.rng.choice(paths) if paths else ""
 
 
 async def write_blocks(rig: Rig, path: str, indexes: Any) -> bool:
-    new = dict(zip(indexes, rig.ledger.new_blocks(len(indexes)), strict=True))
+    new = dict(zip(indexes, rig.oracle.new_blocks(len(indexes)), strict=True))
 
     async def work(files: Any) -> None:
         handle = await files.open((await files.walk(path)).ino, os.O_WRONLY)
         for index, block in new.items():
-            await files.write(handle, index * BLOCK, rig.ledger.data([block]))
+            await files.write(handle, index * BLOCK, rig.oracle.data([block]))
         await files.fsync(handle)
         await files.release(handle)
 
     await rig.primary.client(work)
-    rig.ledger.set_file(path, tuple((dict(enumerate(rig.promises.live[path])) | new).values()))
+    rig.oracle.set_file(path, tuple((dict(enumerate(rig.promises.live[path])) | new).values()))
     rig.stored(rig.primary.name, new.values())
     return True
 
@@ -184,7 +184,7 @@ async def back_up(rig: Rig, *, full: bool | None = None) -> bool:
     full = rig.rng.random() < 0.4 if full is None else full
     if not await _backup_command(rig, "create", *["--full"] * full):
         return False
-    rig.stored(BACKUPS, rig.promises.current() & rig.ledger.intact[rig.primary.name])
+    rig.stored(BACKUPS, rig.promises.current() & rig.oracle.intact[rig.primary.name])
     rig.has_whole_backup = True
     return True
 
@@ -214,9 +214,9 @@ async def restore_path(rig: Rig, *options: str) -> bool:
     if command.code:
         rig.succeeded(f"has no {path}" in command.lines[-1], command.lines)
         return False
-    blocks = rig.ledger.identify(await rig.primary.client(lambda files: files.read_file(target)))
+    blocks = rig.oracle.identify(await rig.primary.client(lambda files: files.read_file(target)))
     rig.require(blocks and all(blocks), f"{path} was restored as {blocks}")
-    rig.ledger.set_file(target, blocks)
+    rig.oracle.set_file(target, blocks)
     return True
 
 
@@ -248,7 +248,7 @@ async def restore_everything(rig: Rig) -> bool:
     await site.start(rig.nursery)
     command = await site.backup("restore", "--backup", number, "--master-key", MASTER_KEY)
     if not command.code:
-        live, _ = await survey.of_site(site, rig.ledger)
+        live, _ = await survey.of_site(site, rig.oracle)
         files = {path: tuple(blocks) for path, blocks in live.items()}
         rig.require(files == rig.promises.live, f"restored {files}, not {rig.promises.live}")
         await protections.check_settings(rig, site)
@@ -295,8 +295,8 @@ async def restore_snapshot(rig: Rig, *, abort: bool = False) -> bool:
     name, tree = rig.rng.choice(list(rig.promises.snapshots.items()))
     remove = rig.rng.random() < 0.5
     before = await inodes(rig)
-    source, rate = f"/.snapshots/{name}{rig.ledger.top}", 2048 if abort else None
-    job = await _start_copy(rig, source, rig.ledger.top, restore=True, remove=remove, rate=rate)
+    source, rate = f"/.snapshots/{name}{rig.oracle.top}", 2048 if abort else None
+    job = await _start_copy(rig, source, rig.oracle.top, restore=True, remove=remove, rate=rate)
     if abort or not await rig.primary.wait_for(job):
         rig.require(abort or rig.s3.unreachable, f"the restore of {name} failed")
         if await _aborted(rig, job, before):
@@ -308,11 +308,11 @@ async def restore_snapshot(rig: Rig, *, abort: bool = False) -> bool:
         kept = {posixpath.dirname(path) for path in tree}
         rig.promises.classes = {d: name for d, name in rig.promises.classes.items() if d in kept}
     _replace_files(rig, (tree if remove else old | tree) | spared)
-    damaged = rig.ledger.damaged[rig.primary.name]
+    damaged = rig.oracle.damaged[rig.primary.name]
     rig.require(damaged or not spared, f"{sorted(spared)} are not restored")
     if damaged and not rig.s3.unreachable:
         live = await rig.primary.client(
-            lambda files: survey.read_tree(files, rig.ledger, rig.ledger.top)
+            lambda files: survey.read_tree(files, rig.oracle, rig.oracle.top)
         )
         for path in set(changed) - spared.keys():
             lost = {b for b, found in zip(tree[path], live[path], strict=True) if found is None}
@@ -358,11 +358,11 @@ async def inodes(rig: Rig) -> dict[str, int]:
 async def clone(rig: Rig) -> bool:
     if len(rig.promises.live) >= FILES_MAX or not (path := _any_file(rig)):
         return False
-    source, target = posixpath.dirname(path), f"{rig.ledger.top}/{rig.new_name('clone')}"
+    source, target = posixpath.dirname(path), f"{rig.oracle.top}/{rig.new_name('clone')}"
     rig.require(await copy_tree(rig, source, target), f"the clone of {source} failed")
     for original, blocks in list(rig.promises.live.items()):
         if posixpath.dirname(original) == source:
-            rig.ledger.set_file(target + original.removeprefix(source), blocks)
+            rig.oracle.set_file(target + original.removeprefix(source), blocks)
     return True
 
 
@@ -378,11 +378,11 @@ async def undelete(rig: Rig) -> bool:
     if not rig.promises.trash:
         return False
     ino, name = rig.rng.choice(list(rig.promises.trash)), rig.new_name("undeleted")
-    directory = f"{rig.ledger.top}/{rig.new_name('d')}"
+    directory = f"{rig.oracle.top}/{rig.new_name('d')}"
 
     async def work(files: Any) -> bool:
-        trash = await files.walk(rig.ledger.trash)
-        entries = [e for e in await files.list_directory(rig.ledger.trash) if e.ino == ino]
+        trash = await files.walk(rig.oracle.trash)
+        entries = [e for e in await files.list_directory(rig.oracle.trash) if e.ino == ino]
         if entries:
             parent = await files.make_directories(directory)
             await files.rename(trash.ino, entries[0].name, parent.ino, name.encode())
@@ -392,7 +392,7 @@ async def undelete(rig: Rig) -> bool:
         rig.require(await rig.primary.client(work), f"inode {ino} has left the trash")
     except CfsError:  # EXDEV, since a quota was set
         return False
-    rig.ledger.set_file(f"{directory}/{name}", rig.promises.trash.pop(ino))
+    rig.oracle.set_file(f"{directory}/{name}", rig.promises.trash.pop(ino))
     return True
 
 
@@ -445,7 +445,7 @@ async def _start_copy(
 def _replace_files(rig: Rig, tree: Tree) -> None:
     for path in sorted(rig.promises.live.keys() | tree.keys()):
         if rig.promises.live.get(path) != tree.get(path):
-            rig.ledger.set_file(path, tree.get(path))
+            rig.oracle.set_file(path, tree.get(path))
 
 
 # --- quotas, keys, shards and sites
@@ -453,10 +453,10 @@ def _replace_files(rig: Rig, tree: Tree) -> None:
 
 async def set_quota(rig: Rig) -> bool:
     site = rig.primary
-    ino = (await site.command("resolve", path=rig.ledger.top))["ino"]
+    ino = (await site.command("resolve", path=rig.oracle.top))["ino"]
     limit = protections.QUOTA_BYTES
     job = (
-        await site.command("quota_set", kind=TREE, id=ino, name=rig.ledger.top, bytes=limit)
+        await site.command("quota_set", kind=TREE, id=ino, name=rig.oracle.top, bytes=limit)
     ).get("job")
     rig.require(not job or await site.follow(job), "the quota is not set")
     rig.promises.protections.add(protections.QUOTA)
@@ -500,7 +500,7 @@ async def fail_over_and_back(rig: Rig) -> bool:
         return False
     await append(rig)
     if not await _fail_over(rig):
-        rig.require(any(rig.ledger.damaged.values()), "the failover back is refused")
+        rig.require(any(rig.oracle.damaged.values()), "the failover back is refused")
         raise StaysFailedOver
     return True
 
@@ -517,8 +517,8 @@ async def force_failover_and_fail_back(
         return False
     await rig.check()
     with rig.partitioned():
-        path = f"{rig.ledger.top}/{rig.new_name('d')}/diverged"
-        await write_file(rig, path, rig.ledger.new_blocks(6))
+        path = f"{rig.oracle.top}/{rig.new_name('d')}/diverged"
+        await write_file(rig, path, rig.oracle.new_blocks(6))
         if change is not None:
             await change(rig)
         await new.command("site_failover", site=new.name, accept_loss=True)
@@ -533,7 +533,7 @@ class StaysFailedOver(Exception):
 
 
 async def _fail_over(rig: Rig) -> bool:
-    old, new, ledger = rig.primary, rig.secondary, rig.ledger
+    old, new, oracle = rig.primary, rig.secondary, rig.oracle
     assert new is not None
     await rig.check()
     try:
@@ -541,13 +541,13 @@ async def _fail_over(rig: Rig) -> bool:
     except CfsError as error:
         rig.trace.line(f"no failover: {error}")
         was_cut_off = rig.had_mishap and "initial sync" in str(error)
-        excused = rig.is_held or was_cut_off or any(ledger.damaged.values())
+        excused = rig.is_held or was_cut_off or any(oracle.damaged.values())
         rig.require(excused, f"no failover: {error}")
         with contextlib.suppress(Refused):  # restored metadata may not know the other site
             await old.command("site_failover", site=old.name)  # makes sure that it accepts writes
         return False
     rig.primary, rig.secondary = new, old
-    ledger.intact[new.name] |= ledger.intact[old.name] - ledger.damaged[new.name]
+    oracle.intact[new.name] |= oracle.intact[old.name] - oracle.damaged[new.name]
     return True
 
 
@@ -562,7 +562,7 @@ async def put_version(rig: Rig, *, key: str = "", locked: bool | None = None) ->
         await rig.primary.client(lambda files: S3(files).require("PUT"))
         on.add(protections.S3_BUCKET)
         return False
-    key, blocks = key or rig.rng.choice("ab"), rig.ledger.new_blocks(1)
+    key, blocks = key or rig.rng.choice("ab"), rig.oracle.new_blocks(1)
     locked = rig.rng.random() < 0.6 if locked is None else locked
     until = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(true_time_s(rig) + DAY_S))
     lock = {"x_amz_object_lock_mode": "COMPLIANCE", "x_amz_object_lock_retain_until_date": until}
@@ -572,7 +572,7 @@ async def put_version(rig: Rig, *, key: str = "", locked: bool | None = None) ->
         if protections.OBJECT_LOCK not in on:
             await _configure_bucket(s3)
             on.add(protections.OBJECT_LOCK)
-        reply = await s3.request("PUT", key, "", rig.ledger.data(blocks), **lock if locked else {})
+        reply = await s3.request("PUT", key, "", rig.oracle.data(blocks), **lock if locked else {})
         return reply.headers.get("x-amz-version-id", "") if reply.status == 200 else ""
 
     if version := await rig.primary.client(work):

@@ -18,7 +18,7 @@ from cfs.fs.backup.store import Damaged, Store
 from cfs.fs.root.cluster.keys.master import fingerprint
 from tests.sim.buckets import SimBucket
 from tests.sim.engine import CURRENT
-from tests.sim.pairs.ledger import BLOCK, Ledger, Version
+from tests.sim.pairs.oracle import BLOCK, Oracle, Version
 from tests.sim.pairs.s3 import S3, MissingKey
 from tests.sim.pairs.site import REPOSITORY, Site
 
@@ -28,7 +28,7 @@ Listing = dict[str, list[int | None]]
 """The blocks of files by path, with None for an unreadable block."""
 
 
-async def read_tree(files: Any, ledger: Ledger, top: str) -> Listing:
+async def read_tree(files: Any, oracle: Oracle, top: str) -> Listing:
     """Read all files below a directory, which may be missing."""
     listing: Listing = {}
 
@@ -38,7 +38,7 @@ async def read_tree(files: Any, ledger: Ledger, top: str) -> Listing:
             handle = await files.open(attr.ino, os.O_RDONLY | os.O_NOATIME)
             for index in range(len(blocks)):
                 with contextlib.suppress(CfsError):
-                    (blocks[index],) = ledger.identify(
+                    (blocks[index],) = oracle.identify(
                         await files.read(handle, index * BLOCK, BLOCK)
                     )
             await files.release(handle)
@@ -58,41 +58,41 @@ async def read_tree(files: Any, ledger: Ledger, top: str) -> Listing:
     return dict(sorted(listing.items()))
 
 
-async def read_version(s3: S3, ledger: Ledger, version: Version) -> int | None:
+async def read_version(s3: S3, oracle: Oracle, version: Version) -> int | None:
     """Return the block that an S3 version id names; None if it cannot be read."""
     with trio.move_on_after(READ_S), contextlib.suppress(CfsError):
         reply = await s3.request("GET", version.key, f"versionId={version.id}")
         if reply.status == 200:
-            return ledger.identify(reply.body)[0]
+            return oracle.identify(reply.body)[0]
     return None
 
 
-async def of_site(site: Site, ledger: Ledger) -> tuple[Listing, set[int]]:
+async def of_site(site: Site, oracle: Oracle) -> tuple[Listing, set[int]]:
     """Return a site's live files, and the promised blocks that it has anywhere."""
-    wanted = ledger.promised(site.name)
+    wanted = oracle.promised(site.name)
 
     async def work(files: Any) -> tuple[Listing, set[int]]:
-        live = await read_tree(files, ledger, ledger.top)
+        live = await read_tree(files, oracle, oracle.top)
         found = _blocks(live)
-        if versions := dict.fromkeys((*ledger.promises.versions, *ledger.stranded.versions)):
+        if versions := dict.fromkeys((*oracle.promises.versions, *oracle.stranded.versions)):
             s3 = S3(files)
             with contextlib.suppress(MissingKey):
-                found.update([await read_version(s3, ledger, version) for version in versions])
+                found.update([await read_version(s3, oracle, version) for version in versions])
             files.client.reaches_volumes = True  # the gateway has hidden them
         if wanted - found:
-            found |= _blocks(await read_tree(files, ledger, ledger.trash))
+            found |= _blocks(await read_tree(files, oracle, oracle.trash))
             for entry in await files.list_directory("/.snapshots"):
                 if wanted - found and not entry.name.startswith(b"."):
                     top = f"/.snapshots/{entry.name.decode()}"
-                    found |= _blocks(await read_tree(files, ledger, top))
-                    if wanted - found and ledger.top != "/data":  # no listing leads there
-                        found |= _blocks(await read_tree(files, ledger, top + ledger.top))
+                    found |= _blocks(await read_tree(files, oracle, top))
+                    if wanted - found and oracle.top != "/data":  # no listing leads there
+                        found |= _blocks(await read_tree(files, oracle, top + oracle.top))
         return live, found & wanted
 
     return await site.client(work)
 
 
-async def of_backups(site: Site, ledger: Ledger, key: bytes) -> dict[int, tuple[set[int], bool]]:
+async def of_backups(site: Site, oracle: Oracle, key: bytes) -> dict[int, tuple[set[int], bool]]:
     """Return the blocks of each backup, and whether it is whole. This needs only the master key."""
     keyring = {fingerprint(key): manifest.derive_key(key)}
 
@@ -101,7 +101,7 @@ async def of_backups(site: Site, ledger: Ledger, key: bytes) -> dict[int, tuple[
         store = Store(SimBucket(machine.network.s3, REPOSITORY, machine.life))
         found = {}
         for number in await manifest.numbers(store):
-            reader = _BackupReader(ledger)
+            reader = _BackupReader(oracle)
             try:
                 backup = await manifest.read(store, number, keyring)
                 await reader.visit(Contents(store, backup, salvage=True), ROOT_INO)
@@ -114,10 +114,10 @@ async def of_backups(site: Site, ledger: Ledger, key: bytes) -> dict[int, tuple[
 
 
 class _BackupReader:
-    def __init__(self, ledger: Ledger) -> None:
+    def __init__(self, oracle: Oracle) -> None:
         self.blocks: set[int] = set()
         self.is_whole = True
-        self._ledger = ledger
+        self._oracle = oracle
 
     async def visit(self, contents: Contents, directory: int) -> None:
         def decrypt(extent: Any, blob: memoryview) -> bytes:
@@ -139,7 +139,7 @@ class _BackupReader:
                     data[e.offset : e.offset + e.length] = chunks[e.chunk_id][e.skip :][: e.length]
                 else:
                     self.is_whole = False
-            self.blocks.update(self._ledger.identify(data))
+            self.blocks.update(self._oracle.identify(data))
 
 
 def _blocks(listing: Listing) -> set[Any]:

@@ -1,6 +1,6 @@
 """Steps with tenants' volumes beside the run's files, and the checks of their numbers and keys.
 
-Each step uses a new volume and checks it itself, so the ledger need not know these files.
+Each step uses a new volume and checks it itself, so the oracle need not know these files.
 """
 
 from __future__ import annotations

@@ -127,8 +127,8 @@ class YearRun:
         if len(rig.promises.live) > 2:
             await steps.delete(rig)
             self._deleted_on.append(self._day)
-        path = f"{rig.ledger.top}/{rig.new_name('f')}"  # new directories would pile up
-        await steps.write_file(rig, path, rig.ledger.new_blocks(6))
+        path = f"{rig.oracle.top}/{rig.new_name('f')}"  # new directories would pile up
+        await steps.write_file(rig, path, rig.oracle.new_blocks(6))
         for number in range(BRIEF_SNAPSHOTS):
             await rig.primary.command("snapshot_create", name=f"brief{number}")
             await rig.primary.command("snapshot_delete", name=f"brief{number}")
@@ -171,8 +171,8 @@ class YearRun:
         rig = self.rig
         await rig.check()
         await rig.primary.command("snapshot_create", name="month")
-        top = f"/.snapshots/month{rig.ledger.top}"
-        found = await rig.primary.client(lambda files: survey.read_tree(files, rig.ledger, top))
+        top = f"/.snapshots/month{rig.oracle.top}"
+        found = await rig.primary.client(lambda files: survey.read_tree(files, rig.oracle, top))
         await rig.primary.command("snapshot_delete", name="month")
         tree = {path.removeprefix("/.snapshots/month"): tuple(b) for path, b in found.items()}
         rig.require(tree == rig.promises.live, f"a new snapshot has {tree}")

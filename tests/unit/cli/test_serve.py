@@ -22,9 +22,9 @@ from cfs.fs.disk.whole import RealStateFile
 from cfs.fs.membership.directory import Membership
 from cfs.fs.node.ports import SystemPorts
 from cfs.fs.node.processes import ProcessError
+from cfs.fs.store.disk_list import FILE_NAME, DiskList, OwnedDisk
 from cfs.fs.store.identity import Identity
 from cfs.fs.store.layout import lock_disk
-from cfs.fs.store.ledger import FILE_NAME, Ledger, OwnedDisk
 from tests.contract import offers
 
 
@@ -83,33 +83,33 @@ def _check_of(text: bytes) -> int:
 
 
 def test_only_a_missing_disk_can_be_replaced(node: Path, capsys):
-    ledger = Ledger(RealStateFile(node / FILE_NAME), str(node))
+    disk_list = DiskList(RealStateFile(node / FILE_NAME), str(node))
     with pytest.raises(NotFound, match=r"it has .*/a, .*/b"):
         replace_disk(node, Path("c"))
     with pytest.raises(Refused, match=r"/a \(id aa\) is still present"):
         replace_disk(node, node / "a")
-    assert ledger.read() is None
+    assert disk_list.read() is None
     replace_disk(node, node / "b", as_json=True)
     message = capsys.readouterr().out
     assert msgspec.json.decode(message)["disk"] == f"{node}/b"
     offers.check_answers("cfs node replace-disk", message)
-    kept = [(Path(d.path).name, d.disk_id, d.given_up) for d in ledger.read() or ()]
+    kept = [(Path(d.path).name, d.disk_id, d.given_up) for d in disk_list.read() or ()]
     assert kept == [("a", "aa", False), ("b", "", True)]
 
 
 @pytest.mark.parametrize("configured", ['"a", "b"', '"a"'])
 def test_a_disk_is_added_at_the_path_of_a_drained_one(node: Path, capsys, configured: str):
     (node / "cfs.toml").write_text(f"[storage]\ndisks = [{configured}]\n")
-    ledger = Ledger(RealStateFile(node / FILE_NAME), str(node))
+    disk_list = DiskList(RealStateFile(node / FILE_NAME), str(node))
     kept = OwnedDisk(disk_id="aa", path=f"{node}/a")
-    ledger.write(listed := (kept, OwnedDisk(disk_id="bb", path=f"{node}/b", removed=True)))
+    disk_list.write(listed := (kept, OwnedDisk(disk_id="bb", path=f"{node}/b", removed=True)))
     (node / "b").mkdir()
     with pytest.raises(Refused, match="mount the disk there"):
         add_disk(node, node / "b")
-    assert ledger.read() == listed
+    assert disk_list.read() == listed
     add_disk(node, node / "b", unmounted=True)
     assert "will use" in capsys.readouterr().out
-    assert ledger.read() == (kept,)
+    assert disk_list.read() == (kept,)
     assert [place.path for place in SystemPorts(node).disks()] == [f"{node}/a", f"{node}/b"]
 
 
@@ -130,7 +130,7 @@ def test_no_cfs_mount_is_added_as_a_disk(node: Path, monkeypatch):
 
 def test_no_disk_is_added_in_place_of_a_missing_one(node: Path, capsys):
     listed = [OwnedDisk(disk_id=name * 2, path=f"{node}/{name}") for name in "ab"]
-    Ledger(RealStateFile(node / FILE_NAME), str(node)).write(listed)
+    DiskList(RealStateFile(node / FILE_NAME), str(node)).write(listed)
     (node / "b").mkdir()
     with pytest.raises(Refused, match=f"cfs node replace-disk --dir {node} --disk {node}/b"):
         add_disk(node, node / "b", unmounted=True)
@@ -139,15 +139,15 @@ def test_no_disk_is_added_in_place_of_a_missing_one(node: Path, capsys):
 
 
 def test_a_replacement_must_be_mounted_if_the_lost_disk_was(node: Path, capsys):
-    ledger = Ledger(RealStateFile(node / FILE_NAME), str(node))
+    disk_list = DiskList(RealStateFile(node / FILE_NAME), str(node))
     lost = OwnedDisk(disk_id="bb", path=f"{node}/b", mount_point=f"{node}/b")
-    ledger.write([lost])
+    disk_list.write([lost])
     (node / "b").mkdir()
     with pytest.raises(Refused, match=f"nothing is mounted at {node}/b"):
         replace_disk(node, node / "b")
-    assert ledger.read() == (lost,)
+    assert disk_list.read() == (lost,)
     replace_disk(node, node / "b", unmounted=True)
-    assert ledger.read() == (OwnedDisk(disk_id="bb", path=lost.path, given_up=True),)
+    assert disk_list.read() == (OwnedDisk(disk_id="bb", path=lost.path, given_up=True),)
     assert "mount" not in capsys.readouterr().out.replace(str(node), "")
 
 
@@ -165,7 +165,7 @@ def test_a_smaller_replacement_gets_a_warning(node: Path, capsys, factor, fields
     with contextlib.closing(RealDirectory(node / "b")) as directory:
         former = int(factor * directory.usage()[0])
     lost = OwnedDisk(disk_id="bb", path=f"{node}/b", size=former, **fields)
-    Ledger(RealStateFile(node / FILE_NAME), str(node)).write([lost])
+    DiskList(RealStateFile(node / FILE_NAME), str(node)).write([lost])
     replace_disk(node, node / "b", unmounted=True)
     assert ("and the old one had" in capsys.readouterr().out) == is_warned
 

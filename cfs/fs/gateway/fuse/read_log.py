@@ -4,7 +4,7 @@
 * A hole that was read may since have been filled through a mapping (`page_writes`).
 
 Only files that are sparse or open for writing have a record. While the native engine reads the
-device, Python sees no requests, so after such a *turn* every lent file counts as read entirely.
+device, Python sees no requests, so after such a *shift* every lent file counts as read entirely.
 """
 
 from __future__ import annotations
@@ -28,23 +28,23 @@ class _Read(NamedTuple):
 
 
 class _Record:
-    __slots__ = ("collected_bytes", "is_news", "read_bytes", "reads", "turn")
+    __slots__ = ("collected_bytes", "is_news", "read_bytes", "reads", "shift")
 
     def __init__(self) -> None:
         self.reads: list[_Read] = []
         self.read_bytes = self.collected_bytes = 0
         """The total that was read, and its value when the holes were last invalidated."""
         self.is_news = False
-        self.turn: int | None = None
-        """For a lent file, the value of `ReadLog.turns` up to which the record is complete."""
+        self.shift: int | None = None
+        """For a lent file, the value of `ReadLog.shifts` up to which the record is complete."""
 
 
 class ReadLog:
     """The reads into one mount's page cache, by inode."""
 
     def __init__(self, files: Files) -> None:
-        self.turns = 0
-        """Rises when the engine gets the turn, and with each batch of events until it ends."""
+        self.shifts = 0
+        """Rises when the engine gets a shift, and with each batch of events until it ends."""
         self._files = files
         self._records: dict[int, _Record] = {}
 
@@ -68,8 +68,8 @@ class ReadLog:
 
     def note_loan(self, ino: int) -> None:
         """Record whether the engine can read a file. Call when it is lent, or opened to write."""
-        if self._is_lent(ino) and (record := self._record(ino)) and record.turn is None:
-            record.turn = self.turns
+        if self._is_lent(ino) and (record := self._record(ino)) and record.shift is None:
+            record.shift = self.shifts
 
     def was_read(self, ino: int, start: int = 0, stop: int = SIZE_MAX, writer: int = 0) -> bool:
         """Return whether another thread than `writer` may have read in a range since `clear`."""
@@ -117,10 +117,10 @@ class ReadLog:
 
     def _current(self, ino: int) -> _Record | None:
         record = self._records.get(ino)
-        if record is not None and record.turn is not None and record.turn != self.turns:
+        if record is not None and record.shift is not None and record.shift != self.shifts:
             record.reads = [_Read(0, SIZE_MAX, UNKNOWN_THREAD)]
             record.read_bytes += SIZE_MAX
-            record.turn = self.turns if self._is_lent(ino) else None
+            record.shift = self.shifts if self._is_lent(ino) else None
         return record
 
     def _may_be_sparse(self, ino: int) -> bool:

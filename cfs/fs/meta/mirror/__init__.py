@@ -14,5 +14,5 @@ replay       reads a whole copy back, and checks the log and the state in it
 history      the node's record of its runs
 escrow       keeps a new master key under the old one, until the operator has saved it
 survey       follows the data disks, and judges the copies on them
-keeper       resumes, fills, checks and deletes copies, and repairs the node from them
+driver       resumes, fills, checks and deletes copies, and repairs the node from them
 """

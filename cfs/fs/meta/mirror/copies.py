@@ -2,7 +2,7 @@
 
 * Every copy gets the records in one order. A copy that has missed one never gets another.
 * `wait` returns when every remaining copy has synced the record, and knows which were abandoned.
-  It never fails: `keeper` decides whether the node goes on without any copy.
+  It never fails: `driver` decides whether the node goes on without any copy.
 * Each disk has a thread, and nothing else touches it. No file stays open between two writes, so
   that the disk can be unmounted, and a write to a disk that has been unmounted fails.
 * A file of another size than expected is not written: its disk or the node has gone back in time.

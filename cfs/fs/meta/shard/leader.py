@@ -49,7 +49,7 @@ from cfs.core.errors import (
 )
 from cfs.core.ids import Ino, ShardId, serial_start, shard_of
 from cfs.core.leases.leader import is_fresh
-from cfs.core.meta import commands, keys, mirror, quota, read, reservations, visibility
+from cfs.core.meta import commands, keys, quota, read, reservations, secondary, visibility
 from cfs.core.meta.intents import Phase
 from cfs.core.meta.records import STATE
 from cfs.core.meta.trash import is_enabled
@@ -156,7 +156,7 @@ class ShardLeader:
         self.replayer = Replayer(group, self._propose, lambda ino: self.orphaned(ino, lingers=True))
         self.spreader = Spreader(group, clock)
         self.quota_shares = QuotaShares(shard=shard, group=group)
-        self.barrier = ReadBarrier(closed=mirror.showing(group.state))
+        self.barrier = ReadBarrier(closed=secondary.showing(group.state))
         self.deadlock_detector = DeadlockDetector()
         """The cross-shard deadlock detector; used only on shard 0."""
         self.lingering: OrderedDict[int, float] = OrderedDict()
@@ -339,8 +339,8 @@ class ShardLeader:
             return
         state = self.group.state
         if STATE.decode(state.get(keys.STATE) or b"").serial >= serial_start(ShardId(self.shard)):
-            self._staggered = not mirror.is_secondary(state)
-        elif not mirror.is_secondary(state):
+            self._staggered = not secondary.is_secondary(state)
+        elif not secondary.is_secondary(state):
             await self.propose(commands.StaggerSerials())
 
     async def work(self, *batch: commands.Command) -> tuple[int, list[Any]]:
@@ -358,7 +358,7 @@ class ShardLeader:
         Raises Unavailable on a secondary site, because the primary does that work.
         """
         async with self.freezer.passing():
-            if mirror.is_secondary(self.group.state):
+            if secondary.is_secondary(self.group.state):
                 raise Unavailable(f"shard {self.shard} is on a secondary site", taken=False)
             yield
 

@@ -26,7 +26,7 @@ from cfs.core.errors import FsError, Locked, NotLeader, PlanAgain, Unavailable, 
 from cfs.core.ids import Ino, shard_of
 from cfs.core.kv import Reader
 from cfs.core.leases.leader import needs_latch
-from cfs.core.meta import commands, lost_delegations, mirror, read, results, visibility
+from cfs.core.meta import commands, lost_delegations, read, results, secondary, visibility
 from cfs.core.meta.conflict import touched
 from cfs.core.meta.operations import OPERATIONS
 from cfs.core.meta.xattrs import VALUE_BYTES_MAX
@@ -77,7 +77,7 @@ class Mutations:
         await leader.quota_shares.ensure(self._transactions.call, request.ops)
         if leader.freezer.epoch:
             await leader.freezer.admitted(session.session, peer.scope.volume, request)
-        if mirror.is_secondary(leader.group.state):
+        if secondary.is_secondary(leader.group.state):
             check_secondary(sent)
         return await self._run(leader, session, request)
 
@@ -373,7 +373,7 @@ def _keep_reads(leader: ShardLeader, session: Session, ops: Sequence[Any]) -> No
 async def _pass_freeze(leader: ShardLeader, ops: Sequence[Any]) -> None:
     """Wait while the shard is frozen. Raises EROFS if a freeze has made it a secondary's."""
     await leader.freezer.unfrozen()
-    if mirror.is_secondary(leader.group.state):
+    if secondary.is_secondary(leader.group.state):
         check_secondary(ops)
 
 

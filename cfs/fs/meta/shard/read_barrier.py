@@ -12,7 +12,7 @@ from typing import Protocol
 
 import trio
 
-from cfs.core.meta import mirror
+from cfs.core.meta import secondary
 from cfs.fs.kv.prefetch import rehearse
 from cfs.fs.meta.leases.leases import LeaseTable
 from cfs.fs.meta.leases.recalls import Recalls
@@ -54,19 +54,21 @@ class ReadBarrier:
         while self.closed:
             with trio.move_on_after(POLL_S):
                 await self._opened.wait()
-            if trio.current_time() > self._until and not mirror.showing(leader.group.state):
+            if trio.current_time() > self._until and not secondary.showing(leader.group.state):
                 self.open()
 
     async def close(self, leader: BarrierOwner) -> None:
         """Block reads and recall the leases on inodes that are about to change."""
         state = leader.group.state
-        await rehearse(lambda: (mirror.staged_inos(state, STAGED_MAX), mirror.replaces_all(state)))
+        await rehearse(
+            lambda: (secondary.staged_inos(state, STAGED_MAX), secondary.replaces_all(state))
+        )
         self.closed, self._opened = True, trio.Event()
         self._until = trio.current_time() + CLOSED_S_MAX
-        changing = mirror.staged_inos(state, STAGED_MAX)
+        changing = secondary.staged_inos(state, STAGED_MAX)
         if changing is None:  # scanning them all would take longer than an election
             changing = set(leader.table.read_inos())
-        elif mirror.replaces_all(state):  # inodes that are not staged will be removed
+        elif secondary.replaces_all(state):  # inodes that are not staged will be removed
             changing.update(leader.table.read_inos())
         inos = sorted(changing)
         for at in range(0, len(inos), INOS_AT_ONCE):

@@ -10,7 +10,7 @@ from typing import Any
 
 from cfs.core.api.sorted_names import SortedNames, SortedNamesReply
 from cfs.core.errors import CfsError
-from cfs.core.meta import commands, mirror, name_index, results
+from cfs.core.meta import commands, name_index, results, secondary
 from cfs.fs.kv.prefetch import restarting
 from cfs.fs.meta.replicas.host import Group
 from cfs.fs.meta.shard.leader import ShardLeader
@@ -64,7 +64,7 @@ class NameIndexes:
             self._building.discard(command.ino)
 
     def _should_build(self, group: Group, ino: int) -> bool:
-        if mirror.is_secondary(group.state) or self._is_full(group):
+        if secondary.is_secondary(group.state) or self._is_full(group):
             return False
         index = name_index.state_of(group.state, ino)
         return index is None or not index.complete

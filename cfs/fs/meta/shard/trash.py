@@ -23,7 +23,7 @@ from cfs.core.api.trash import (
 from cfs.core.errors import Retryable, Unavailable, from_wire
 from cfs.core.ids import ALL_VOLUMES
 from cfs.core.kv import Reader
-from cfs.core.meta import commands, keys, mirror, read, results, trash_index, visibility
+from cfs.core.meta import commands, keys, read, results, secondary, trash_index, visibility
 from cfs.core.meta.trash import EMPTIED_MAX, TrashRow, entry_of, is_due, is_enabled, listing, size
 from cfs.fs.kv.prefetch import restarting
 from cfs.fs.meta.leases.leases import MARGIN_MS, TERM_MS
@@ -169,7 +169,7 @@ def newest_ns(state: Reader) -> int:
 def _needs_index(leader: ShardLeader) -> bool:
     state = leader.group.state
     wanted = leader.group.level >= levels.SHARD_INDEXES and is_enabled(state)
-    return wanted and not mirror.is_secondary(state) and not trash_index.is_complete(state)
+    return wanted and not secondary.is_secondary(state) and not trash_index.is_complete(state)
 
 
 def _entries(state: Reader, rows: Iterable[TrashRow]) -> tuple[TrashEntry, ...]:

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from operator import itemgetter
 
 from cfs.core.kv import ViewableStore
-from cfs.core.meta.mirror import SHARED
+from cfs.core.meta.secondary import SHARED
 from cfs.fs.meta.state.group_record import decode_group, meta_key, slot_range
 from cfs.fs.meta.state.overlay import Changes
 from cfs.fs.meta.state.snapshot import PIECE_BYTES, piece_of

@@ -24,7 +24,7 @@ import msgspec
 
 from cfs.core.formats import Format
 from cfs.core.levels import SITE_RESUME
-from cfs.core.meta.mirror import SHARED
+from cfs.core.meta.secondary import SHARED
 from cfs.fs.meta.state import key_set
 from cfs.fs.meta.state.group_record import TRACKER_PREFIX
 from cfs.fs.meta.state.overlay import Changes

@@ -48,12 +48,12 @@ from cfs.core.kv import Reader
 from cfs.core.meta import (
     commands,
     entries,
-    mirror,
     places,
     queries,
     read,
     receipts,
     results,
+    secondary,
     seeding,
     trash,
     tree_walks,
@@ -154,7 +154,7 @@ class Transactions:
         self, leader: ShardLeader, session: int, seq: int, txn_plan: Plan, request_id: bytes
     ) -> OpResult:
         async with leader.freezer.transaction():
-            if mirror.is_secondary(leader.group.state):  # since the request was admitted
+            if secondary.is_secondary(leader.group.state):  # since the request was admitted
                 raise Unavailable("this site has become a secondary", taken=False)
             number = session.to_bytes(8, "big") + seq.to_bytes(8, "big")
             # the term keeps a later leader's attempts apart from an earlier one's

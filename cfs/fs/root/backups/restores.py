@@ -27,7 +27,7 @@ from cfs.core.api.volumes import Volume
 from cfs.core.errors import NotFound, Refused
 from cfs.core.formats import Format
 from cfs.core.ids import DEFAULT_VOLUME, volume_of_key
-from cfs.core.meta.mirror_commands import BeginLoad, EndLoad, Unload
+from cfs.core.meta.secondary_commands import BeginLoad, EndLoad, Unload
 from cfs.core.recoveries import BACKED_UP_SECRETS, PINS
 from cfs.core.root import commands, quotas, records, sites, volume_keys, volumes
 from cfs.core.root.machine import read_volume_keys

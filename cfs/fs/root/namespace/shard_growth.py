@@ -35,9 +35,9 @@ from cfs.core.ids import ShardId, group_of
 from cfs.core.kv import Reader
 from cfs.core.meta import queries
 from cfs.core.meta.commands import AddDeleted, Command, Seed, SetShardCount
-from cfs.core.meta.mirror import SERIAL_LEAP
 from cfs.core.meta.quota_commands import Cap
 from cfs.core.meta.records import State
+from cfs.core.meta.secondary import SERIAL_LEAP
 from cfs.core.meta.seeding import GetTemplate, Template
 from cfs.core.place import replicas
 from cfs.core.root import quotas, rounds, sites, snapshots

@@ -36,8 +36,8 @@ from cfs.core.errors import Corrupt
 from cfs.core.ids import DEFAULT_VOLUME, in_volume, volume_of_key
 from cfs.core.meta import keys, pages
 from cfs.core.meta.chunk_search import MISSING, ref_of
-from cfs.core.meta.mirror import ABSENT
 from cfs.core.meta.records import since_of
+from cfs.core.meta.secondary import ABSENT
 from cfs.core.segment.container import SEGMENT_BYTES_MAX, built_length
 from cfs.fs.data.budget import Budget
 from cfs.fs.data.fragments import Segment

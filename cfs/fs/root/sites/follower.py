@@ -509,7 +509,7 @@ class Follower:
                     arrived_ms=site.arrived_ms or requested_ms,
                 ),
             )
-        await self._mirror(point)
+        await self._copy_settings(point)
         published = await self.finish()
         self._losses = Losses()
         self.busy = self._site_state.observed.full = False
@@ -523,7 +523,7 @@ class Follower:
     def _begin_pass(self) -> int:
         """Return a new replication pass number, so that shards reject earlier passes' commands.
 
-        See `mirror_commands`.
+        See `secondary_commands`.
 
         Commands of a former leader or of an abandoned pass may still be in flight.
         """
@@ -752,7 +752,7 @@ class Follower:
         self._report("")
         return done
 
-    async def _mirror(self, point: RecoveryPoint) -> None:
+    async def _copy_settings(self, point: RecoveryPoint) -> None:
         state = self._replica.state
         counters = get_counters(state)
         command = commands.Mirror(

@@ -9,7 +9,7 @@ import msgspec
 from cfs.core.api.quota import USER, Domain
 from cfs.core.ids import make_segment_id
 from cfs.core.kv import MemoryStore
-from cfs.core.meta import commands, keys, mirror, quota, read, seeding, spreading
+from cfs.core.meta import commands, keys, quota, read, secondary, seeding, spreading
 from cfs.core.meta.quota_commands import Cap
 from cfs.core.meta.records import STATE
 from cfs.core.meta.results import Done, Failed
@@ -41,14 +41,14 @@ def test_a_later_seed_replaces_an_earlier_one_and_delayed_seeds_change_nothing()
     first = commands.Seed(number=1, epoch=1, snapshots=(1,), caps=(cap,), secondary=True)
     second = commands.Seed(number=2, epoch=1)
     apply(kv, first)
-    assert mirror.is_secondary(kv)
+    assert secondary.is_secondary(kv)
     assert quota.remaining(quota.usage(kv, cap.domain)) == (0, 0)
     apply(kv, second)
     apply(kv, commands.TakeSnapshot(epoch=2))
     assert isinstance(apply(kv, first), Failed)
     assert apply(kv, second) == Done()
     assert read.totals(kv).snapshots == (2,)
-    assert not mirror.is_secondary(kv)
+    assert not secondary.is_secondary(kv)
     assert not list(quota.usages(kv))
 
 
@@ -84,9 +84,9 @@ def test_only_sustained_changes_or_many_inodes_load_a_shard():
 
 def test_serials_are_staggered_once_and_not_on_a_secondary():
     assert msgspec.msgpack.encode(commands.StaggerSerials()) == b"\x91\xafstagger_serials"
-    for secondary, expected in ((False, (1 << 31) + 7), (True, 7)):
+    for follows, expected in ((False, (1 << 31) + 7), (True, 7)):
         kv = MemoryStore()
-        apply(kv, commands.Seed(number=1, serial=7, secondary=secondary))
+        apply(kv, commands.Seed(number=1, serial=7, secondary=follows))
         for _ in range(2):
             assert apply(kv, commands.StaggerSerials()) == Done()
             assert STATE.decode(kv.get(keys.STATE)).serial == expected

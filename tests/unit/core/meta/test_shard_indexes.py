@@ -15,9 +15,9 @@ from cfs.core.meta import (
     index_check,
     keys,
     link_notes,
-    mirror,
     name_index,
     read,
+    secondary,
     trash,
     trash_index,
 )
@@ -161,4 +161,4 @@ def test_golden_bytes_of_the_indexes():
     ]
     assert records(world.kvs[0], b"Y") == [(b"Y", complete)]
     assert keys.trash_index(1, 2, 3) == b"Y\0\0\0\0\0\0\0\1\0\0\0\0\0\0\0\2\0\0\0\0\0\0\0\3"
-    assert set(b"EY") <= mirror.SHARED
+    assert set(b"EY") <= secondary.SHARED

@@ -15,7 +15,7 @@ from cfs.core.api.snapshots import FindNames, GetChanged
 from cfs.core.api.trash import ListTrash
 from cfs.core.api.volumes import DEFAULT_SCOPE, WHOLE_CLUSTER, Scope
 from cfs.core.errors import FsError, Malformed, Unavailable
-from cfs.core.meta import changed_inodes, commands, keys, ledger, read, work
+from cfs.core.meta import changed_inodes, commands, keys, read, usage_changes, work
 from cfs.core.meta.visibility import BLOCK
 from cfs.fs.meta.leases import lock_queue
 from cfs.fs.meta.shard import confined_operations, full_disk, trash, xattrs
@@ -158,7 +158,7 @@ def test_the_layout_of_a_link_or_directory_is_not_taken_for_damage():
 
 
 def test_sparse_files_cannot_overflow_the_stored_usage(monkeypatch):
-    monkeypatch.setattr(ledger, "USAGE_BYTES_MAX", 40 << 40)
+    monkeypatch.setattr(usage_changes, "USAGE_BYTES_MAX", 40 << 40)
 
     async def test(world, *_peers):
         red, _ = await tenants(world)

@@ -14,7 +14,7 @@ from cfs.core.api.volumes import Scope
 from cfs.core.meta import read
 from cfs.fs.disk.real import RealDirectory
 from cfs.fs.meta.journal import records
-from cfs.fs.meta.mirror.keeper import Need
+from cfs.fs.meta.mirror.driver import Need
 from cfs.fs.meta.mirror.sources import MirroredLog
 from cfs.fs.node.meta_mirror import POLL_S, MetaMirror
 from tests.sim.journal_store import MemoryStore
@@ -78,16 +78,16 @@ def test_a_mirror_begins_only_after_the_engines_last_write():
         store, tend = link(node), mock.AsyncMock(return_value=False)
         await node.call(META_JOURNAL, node.records[0])
         write = store.begin("uri", records._encode(node.records[1]))
-        keeper = MetaMirror.__new__(MetaMirror)
-        keeper._process, keeper._turn = mock.MagicMock(**{"threads.run": tend}), trio.Lock()
-        keeper._need = lambda _host: Need(keeper._wanted(), 0, levels.newest())
-        keeper._wanted = lambda: 2
+        driver = MetaMirror.__new__(MetaMirror)
+        driver._process, driver._turn = mock.MagicMock(**{"threads.run": tend}), trio.Lock()
+        driver._need = lambda _host: Need(driver._wanted(), 0, levels.newest())
+        driver._wanted = lambda: 2
         host = mock.MagicMock(writer=node.log.writer)
-        node.log.nursery.start_soon(keeper._run, mock.MagicMock(problems=lambda _: []), host)
+        node.log.nursery.start_soon(driver._run, mock.MagicMock(problems=lambda _: []), host)
         await trio.sleep(2 * POLL_S)
         assert not tend.called
         store.finish(write)
-        for keeper._wanted, may_write in ((lambda: 2, False), (lambda: 0, True)):
+        for driver._wanted, may_write in ((lambda: 2, False), (lambda: 0, True)):
             await trio.sleep(2 * POLL_S)
             await node.call(META_JOURNAL, node.records[2])
             assert (tend.called, store.may_write) == (True, may_write)

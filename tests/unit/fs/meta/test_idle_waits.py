@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from cfs.core.ids import ROOT_GROUP
-from cfs.core.meta import mirror, read
+from cfs.core.meta import read, secondary
 from cfs.fs.meta import service
 from cfs.fs.meta.shard import packer
 from cfs.fs.meta.transactions.coordinator import RESOLVE_AFTER_S, Transactions
@@ -87,7 +87,7 @@ def test_a_follower_refreshes_its_map_after_each_change_without_a_poll(play, mon
 
 
 def test_a_worker_of_the_primary_site_stops_and_starts_with_the_role(play, monkeypatch):
-    query = replace_query(monkeypatch, mirror, "is_secondary", answers=(False, True))
+    query = replace_query(monkeypatch, secondary, "is_secondary", answers=(False, True))
     events = []
 
     async def worker(_leader):

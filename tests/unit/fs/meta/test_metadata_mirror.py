@@ -36,10 +36,10 @@ from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.meta.log.wal import Wal
 from cfs.fs.meta.log.wal_format import Kind, Record
-from cfs.fs.meta.mirror import copies, copy_format, escrow, history, keeper, sources, survey
+from cfs.fs.meta.mirror import copies, copy_format, driver, escrow, history, sources, survey
 from cfs.fs.meta.mirror.copy_format import Cipher, Frame, Header, LogWrite, Owner, Reader, files_on
 from cfs.fs.meta.mirror.directory import RealMirrorDirectory
-from cfs.fs.meta.mirror.keeper import Mirror, Need
+from cfs.fs.meta.mirror.driver import Mirror, Need
 from cfs.fs.meta.mirror.survey import Members
 from cfs.fs.meta.state.group_record import GroupRecord, encode_group, meta_key
 from cfs.fs.node.meta_mirror import SystemHome
@@ -143,7 +143,7 @@ class Machine:
         """Let the mirror finish its work, with writes between the first pieces that it copies."""
         need = NEED._replace(wanted=wanted, used_bytes=used_bytes)
         for step in range(100):
-            with mock.patch.object(keeper, "STEP_S", 0 if step < 20 else 60):
+            with mock.patch.object(driver, "STEP_S", 0 if step < 20 else 60):
                 if not self.mirror.tend(need) and not self.mirror.tend(need):
                     self.settle()
                     return
@@ -202,7 +202,7 @@ def template(tmp_path_factory):
 @pytest.fixture
 def machine(tmp_path, template, monkeypatch):
     monkeypatch.setattr(sources, "PIECE_BYTES", 700)
-    monkeypatch.setattr(keeper, "STEP_S", 0)
+    monkeypatch.setattr(driver, "STEP_S", 0)
     machine = Machine(tmp_path, template)
     for _ in range(20):
         machine.write()
@@ -596,7 +596,7 @@ def test_a_removed_directory_takes_nothing_from_the_mirror(machine, tmp_path, mo
     shutil.copytree(machine.directory, tmp_path / "before")
     shutil.rmtree(machine.directory)
     machine.listed = None
-    monkeypatch.setattr(keeper, "STEP_S", 60)
+    monkeypatch.setattr(driver, "STEP_S", 60)
     while machine.mirror.tend(NEED):
         pass
     assert "run cfs node restore-meta" in machine.mirror.problems(NEED)[0]

@@ -15,9 +15,9 @@ from cfs.core.mirror.lineage import Mark
 from cfs.core.mirror.machine import RENEW_S, RETRY_S, Device
 from cfs.fs.meta.log.wal import LogFailed, Wal
 from cfs.fs.meta.log.wal_format import Kind, Record
-from cfs.fs.meta.mirror import history, keeper, replay
+from cfs.fs.meta.mirror import driver, history, replay
 from cfs.fs.meta.mirror.copy_format import HEADER_BYTES, discard
-from cfs.fs.meta.mirror.keeper import MustRestore
+from cfs.fs.meta.mirror.driver import MustRestore
 from cfs.fs.meta.mirror.survey import MasterKey, Members
 from cfs.fs.meta.state.group_record import meta_key
 from tests.sim.mirror import oracle
@@ -1151,7 +1151,7 @@ def test_a_damaged_source_is_repaired_and_not_copied(damage, finder):
 
 @pytest.mark.parametrize("size_max", [1 << 30, -1])
 def test_a_start_repairs_a_stale_record_of_a_small_state(size_max, monkeypatch):
-    monkeypatch.setattr(keeper, "VERIFIED_BYTES_MAX", size_max)
+    monkeypatch.setattr(driver, "VERIFIED_BYTES_MAX", size_max)
     machine = mirrored()
     machine.store.put(FIRST_KEY, b"an earlier value")
     machine.restart()
@@ -1221,8 +1221,8 @@ def test_a_stale_read_is_not_restored_from_an_intact_copy_that_is_outdated():
 
 
 def test_a_start_repairs_the_groups_of_a_large_state_that_must_be_verified(monkeypatch):
-    monkeypatch.setattr(keeper, "VERIFIED_BYTES_MAX", -1)
-    monkeypatch.setattr(keeper.Mirror.open_log, "__defaults__", ({GROUP}.__contains__,))
+    monkeypatch.setattr(driver, "VERIFIED_BYTES_MAX", -1)
+    monkeypatch.setattr(driver.Mirror.open_log, "__defaults__", ({GROUP}.__contains__,))
     machine = mirrored()
     machine.store.put(FIRST_KEY, b"an earlier value")
     machine.restart()

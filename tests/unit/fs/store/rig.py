@@ -42,7 +42,12 @@ class Rig:
     """The directory, index store and clock of a test disk, which survive its crashes."""
 
     def __init__(
-        self, *, capacity: int = 1 << 30, reserve: int = 0, volume: int = 1 << 20, level: int = 0
+        self,
+        *,
+        capacity: int = 1 << 30,
+        reserve: int = 0,
+        file_bytes: int = 1 << 20,
+        level: int = 0,
     ) -> None:
         self.level = level or newest()
         self.dedupe_store = CrashStore()
@@ -50,7 +55,7 @@ class Rig:
         self.store = CrashStore()
         self.now_ns = 1_700_000_000_000_000_000
         self.reserve = reserve
-        self.volume = volume
+        self.file_bytes = file_bytes
 
     def time_ns(self) -> int:
         return self.now_ns
@@ -78,7 +83,7 @@ class Rig:
             level=self.level,
             clock=self,
             reserve_bytes=self.reserve,
-            volume_bytes_max=self.volume,
+            file_bytes_max=self.file_bytes,
         )
 
     def crash(self, seed: int | None = None) -> None:

@@ -20,7 +20,7 @@ from .test_service import World, fragment, memory_place
 
 SPAN = 8192
 """The disk space of one fragment."""
-VOLUME = "00000001.volume"
+LOG_FILE = "00000001.volume"
 
 
 def rigs_of(*fragments):
@@ -111,7 +111,7 @@ def test_an_original_stays_if_its_copy_cannot_be_read_back():
 
             def corrupt(function, args):
                 if function == target.damage_of and (entry := target.index.get(*args)):
-                    rigs[3].directory.flip(VOLUME, entry.payload_at)
+                    rigs[3].directory.flip(LOG_FILE, entry.payload_at)
 
             world.hook = corrupt
             step = await node.call("balance_disks", BalanceDisks(bytes_max=1, depth=3))
@@ -182,7 +182,7 @@ def test_a_duplicate_makes_room_for_a_rebuild_only_if_an_intact_copy_stays(damag
             put(node, "002", [1])
             for number in damaged:
                 entry = node.disks[number].disk.index.get(segment_of(1), 0)
-                rigs[number].directory.flip(VOLUME, entry.payload_at)
+                rigs[number].directory.flip(LOG_FILE, entry.payload_at)
             rebuilt = node.call("put", fragment(1, 1, repair=True), payload_of(1))
             if len(damaged) == 2:
                 with pytest.raises(Unavailable, match="only 3 working devices"):

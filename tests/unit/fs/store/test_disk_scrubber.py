@@ -78,7 +78,7 @@ class HardDisk:
 
     def damage(self, number):
         entry = self.disk.find(segment_of(number), 0)[1]
-        self.rig.directory.flip(f"{entry.volume:08d}.volume", entry.payload_at + 9)
+        self.rig.directory.flip(f"{entry.log_file:08d}.volume", entry.payload_at + 9)
 
 
 class Node:

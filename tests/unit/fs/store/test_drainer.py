@@ -27,7 +27,7 @@ from cfs.fs.store.jobs import Delete, swap_of
 from cfs.fs.store.service import DRAINING_S, POLL_S
 
 from .rig import Rig, make_put, segment_of, store
-from .test_ledger import Node1
+from .test_disk_list import Node1
 from .test_service import World, fragment, memory_place, ref
 
 NUMBERS = range(1, 25)

@@ -28,7 +28,7 @@ class CountingStore(MemoryStore):
 
 def insert(index, number, data=2, length=1000):
     entry = FragmentEntry(
-        volume=1,
+        log_file=1,
         offset=number,
         payload_length=1,
         data=data,

@@ -116,8 +116,8 @@ def test_counts_follow_and_survive_a_rebuild():
     assert "rebuilt" not in disk.warnings  # an empty index is a new one: replayed all the same
 
 
-def test_empty_volumes_are_removed_but_never_the_highest():
-    rig = Rig(volume=300_000)
+def test_empty_log_files_are_removed_but_never_the_highest():
+    rig = Rig(file_bytes=300_000)
     disk = rig.open()
     for number in range(1, 11):
         store(disk, make_put(number, noise(number, 100_000)))
@@ -133,9 +133,9 @@ def test_empty_volumes_are_removed_but_never_the_highest():
     assert listing(disk) == [(20, 0), (21, 0)]
 
 
-def test_more_volumes_than_open_files(monkeypatch):
+def test_more_log_files_than_open_files(monkeypatch):
     monkeypatch.setattr("cfs.fs.store.open_files.OPEN_FILES_MAX", 3)
-    rig = Rig(volume=120_000)
+    rig = Rig(file_bytes=120_000)
     disk = rig.open()
     for number in range(1, 13):
         store(disk, make_put(number, noise(number, 100_000)))
@@ -457,7 +457,7 @@ def measure_until_checked(disk: Disk) -> None:
 
 @pytest.mark.parametrize("fault", ["old deleted", "active deleted", "replaced by an older copy"])
 def test_a_log_file_that_is_lost_under_an_open_disk_fences_it(fault: str):
-    rig = Rig(volume=4096)
+    rig = Rig(file_bytes=4096)
     disk = rig.open()
     store(disk, make_put(1, b"one"))
     store(disk, make_put(2, b"two"))
@@ -477,7 +477,7 @@ def test_a_log_file_that_is_lost_under_an_open_disk_fences_it(fault: str):
 
 
 def test_a_log_file_that_the_disk_removes_itself_is_not_lost():
-    rig = Rig(volume=4096)
+    rig = Rig(file_bytes=4096)
     disk = rig.open()
     store(disk, make_put(1, b"one"))
     store(disk, make_put(2, b"two"))
@@ -563,7 +563,7 @@ def test_an_unreadable_block_is_a_corrupt_read():
 
 def test_a_failure_at_any_call_loses_nothing_acknowledged():
     for nth in range(1, 200):
-        rig = Rig(volume=120_000)
+        rig = Rig(file_bytes=120_000)
         acknowledged: dict[int, bytes] = {}
         deleted: set[int] = set()
         disk = rig.open()

@@ -117,7 +117,7 @@ def test_the_suspected_disks_add_up_unless_all_are_suspected(marks, expected):
 
 
 def test_crashes_and_unreported_starts_are_no_revert():
-    rig = Rig(volume=16 << 10)
+    rig = Rig(file_bytes=16 << 10)
     known = report_of(start(rig, b"first", 1, 2, 3)).incarnation
     for number in range(OPENINGS_MAX - 1):
         rig.crash(number)

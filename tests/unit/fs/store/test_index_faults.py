@@ -45,7 +45,7 @@ def tiny(monkeypatch):
 
 def opened(path: Path, level: int = 9) -> Disk:
     disk = open_real(path, level)
-    disk.log.volume_bytes_max = 4 * 4096
+    disk.log.file_bytes_max = 4 * 4096
     return disk
 
 

@@ -27,7 +27,7 @@ from tests.unit.fs.store.rig import DISK_ID, delete, make_put, store
 
 place = lock_disk(Path(sys.argv[1]))
 disk = Disk(name="d", disk_id=DISK_ID, directory=place.directory, open_store=place.open_store,
-            clock=time, reserve_bytes=0, volume_bytes_max=2_000_000, level=levels.newest())
+            clock=time, reserve_bytes=0, file_bytes_max=2_000_000, level=levels.newest())
 first = int(sys.argv[2])
 for number in range(first, first + 10_000):
     store(disk, make_put(number, random.Random(number).randbytes(30_000)))
@@ -75,7 +75,7 @@ def test_acknowledged_changes_survive_kill_9(tmp_path: Path, lines: int):
             open_store=place.open_store,
             clock=_Clock(),
             reserve_bytes=0,
-            volume_bytes_max=2_000_000,
+            file_bytes_max=2_000_000,
         )
         stored = {number for number, _ in listing(disk)}
         assert stored - unsure == alive - unsure

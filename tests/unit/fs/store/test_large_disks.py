@@ -119,9 +119,9 @@ def test_an_unfinished_copy_is_never_taken_for_the_index(tmp_path):
     disk.close()
 
 
-def entry_at(volume: int, offset: int) -> FragmentEntry:
+def entry_at(log_file: int, offset: int) -> FragmentEntry:
     return FragmentEntry(
-        volume=volume,
+        log_file=log_file,
         offset=offset,
         payload_length=32 << 20,
         data=254,
@@ -163,7 +163,7 @@ def test_the_index_has_room_for_the_numbers_of_a_petabyte_and_its_filter_follows
     index.commit()
     assert len(list(pairs.scan(b"B", b"C"))) > len(names) / presence.BLOCK_FRAGMENTS_MAX
     again = FragmentIndex(pairs)
-    assert (again.total, again.volumes) == (index.total, index.volumes)
+    assert (again.total, again.log_files) == (index.total, index.log_files)
     assert again.total.stored > 1 << 35
     assert [row[1:3] for row in again.walk(b"", 9999, (1 << 31, 0))] == names[900:] + names[:900]
     assert all(again.may_hold(segment) for segment, _ in names)
@@ -191,7 +191,7 @@ def test_a_key_that_damage_has_removed_is_noticed(prefix):
 
 
 def test_opening_a_disk_touches_few_of_its_files():
-    rig = Rig(volume=1)
+    rig = Rig(file_bytes=1)
     disk = rig.open()
     rig.directory.usage = lambda: (1 << 40, 1 << 39)
     for number in range(400):
@@ -207,7 +207,7 @@ def test_opening_a_disk_touches_few_of_its_files():
 
 @pytest.mark.parametrize("last", [(1 << 22) - 1, (1 << 24) - 1, 99_999_999, (1 << 32) - 3])
 def test_a_disk_goes_on_after_petabytes_of_writes(last):
-    rig, marks = Rig(volume=1), []
+    rig, marks = Rig(file_bytes=1), []
     rig.directory.open(f"{last:08d}.volume", create=True).close()
     for number in range(3):
         store(disk := rig.open(), make_put(number, noise(number)))
@@ -489,7 +489,7 @@ def test_a_disk_that_is_filled_and_emptied_twenty_times_does_not_age(monkeypatch
     monkeypatch.setattr(tidying, "SPARE_FILES", 2)
     monkeypatch.setattr(tidying, "STEP_FILES", 3)
     monkeypatch.setattr(presence, "BLOCK_FRAGMENTS_MAX", 8)
-    rig = Rig(volume=16 * 4096)
+    rig = Rig(file_bytes=16 * 4096)
     node, kept = Node([rig]), []
 
     async def body():

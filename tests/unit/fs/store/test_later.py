@@ -16,17 +16,17 @@ from cfs.fs.store import index
 from cfs.fs.store.engine import Disk
 
 from .rig import Rig, listing, make_put, read, store
-from .test_ledger import Node1
+from .test_disk_list import Node1
 
-VOLUME = "00000001.volume"
+LOG_FILE = "00000001.volume"
 
 
 def noise(seed: int) -> bytes:
     return random.Random(seed).randbytes(70_000)
 
 
-def volume(rig: Rig) -> bytes:
-    file = rig.directory.open(VOLUME)
+def log_file(rig: Rig) -> bytes:
+    file = rig.directory.open(LOG_FILE)
     return file.pread(0, file.size())
 
 
@@ -57,13 +57,13 @@ def test_a_later_record_keeps_its_disk_out_of_use_and_is_not_lost(
     if index_lost:
         rig.store.durable.clear()
         rig.store.crash()
-    before = volume(rig)
+    before = log_file(rig)
     for _ in range(2):
         with pytest.raises(
             Newer, match=r"fragment's record has format version 2.*install the release"
         ):
             rig.open()
-        assert volume(rig) == before
+        assert log_file(rig) == before
     monkeypatch.setattr(record, "RECORD_VERSION", 2)
     decode = record.decode_header
 
@@ -85,8 +85,8 @@ def test_a_flipped_version_is_damage(monkeypatch: pytest.MonkeyPatch) -> None:
     rig = filled(monkeypatch)
     monkeypatch.setattr(record, "RECORD_VERSION", 1)
     rig.crash()
-    at = volume(rig).index(b"CFSr\x02")
-    rig.directory.flip(VOLUME, at + 4)
+    at = log_file(rig).index(b"CFSr\x02")
+    rig.directory.flip(LOG_FILE, at + 4)
     disk = rig.open()
     assert [number for number, _ in listing(disk)] == [1, 2, 4, 5]
     assert disk.counts().lost == 1
@@ -98,10 +98,10 @@ def test_a_scrub_and_a_rebuild_leave_a_later_record_alone(monkeypatch: pytest.Mo
     monkeypatch.setattr(record, "RECORD_VERSION", 2)
     store(running, make_put(1, noise(1)))
     monkeypatch.setattr(record, "RECORD_VERSION", 1)
-    before = volume(rig)
+    before = log_file(rig)
     assert running.damage_of(make_put(1, b"").segment, 0)[1] == ""
     running.rebuild()
-    assert volume(rig) == before
+    assert log_file(rig) == before
     assert not running.usable
     [warning] = [text for text in running.current_warnings() if "accepts no changes" in text]
     assert "install the release" in warning
@@ -130,7 +130,7 @@ def test_the_other_disks_of_a_node_serve(tmp_path: Path, monkeypatch: pytest.Mon
     assert warning.startswith(
         f"disk {tmp_path}/a is not used: a fragment's record has format version 2"
     )
-    assert {Path(disk.path).name for disk in world.ledger().read() or ()} == {"a", "b"}
+    assert {Path(disk.path).name for disk in world.disk_list().read() or ()} == {"a", "b"}
     service = world.node("a")
     with pytest.raises(BaseExceptionGroup) as caught:
         trio.run(service.run)

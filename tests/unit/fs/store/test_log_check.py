@@ -11,7 +11,7 @@ import pytest
 from cfs.core.errors import Refused
 from cfs.core.levels import newest
 from cfs.fs.disk.real import RealDirectory, RealFile
-from cfs.fs.store import log_check, volume
+from cfs.fs.store import fragment_log, log_check
 
 from .rig import Rig, delete, listing, make_put, store
 from .test_index_faults import assert_holds, opened, work
@@ -46,7 +46,7 @@ def test_a_log_file_that_was_absent_during_a_rebuild_is_indexed_when_it_returns(
 @pytest.mark.parametrize("fault", ["error", "garbage"])
 @pytest.mark.parametrize("unreadable_bytes", [4096, 1 << 30], ids=["one record", "all"])
 def test_a_log_file_that_could_not_be_read_is_kept(path, monkeypatch, fault, unreadable_bytes):
-    real_read = volume.VolumeLog.read
+    real_read = fragment_log.FragmentLog.read
 
     def read(log, number, offset, length):
         data = real_read(log, number, offset, length)
@@ -57,7 +57,7 @@ def test_a_log_file_that_could_not_be_read_is_kept(path, monkeypatch, fault, unr
         return b"?" * len(data[: unreadable_bytes - offset]) + data[unreadable_bytes - offset :]
 
     with monkeypatch.context() as patch:
-        patch.setattr(volume.VolumeLog, "read", read)
+        patch.setattr(fragment_log.FragmentLog, "read", read)
         with closing(opened(path, newest())) as disk:
             indexed = {number for number, _ in listing(disk)}
             assert indexed < LIVE
@@ -139,7 +139,7 @@ def test_another_users_empty_file_is_left_alone(path):
 
 @pytest.mark.parametrize("has_record", [False, True])
 def test_only_the_ends_of_a_large_file_are_read(path, monkeypatch, has_record):
-    monkeypatch.setattr(volume, "_END_BYTES", 1 << 16)
+    monkeypatch.setattr(fragment_log, "_END_BYTES", 1 << 16)
     (large := path / "20240101.volume").write_bytes(b"a report" * 500 * 1024)
     with closing(opened(path, newest())) as disk:
         disk_id = disk.log.disk_id
@@ -151,7 +151,10 @@ def test_only_the_ends_of_a_large_file_are_read(path, monkeypatch, has_record):
             file.write(b"a report" * 25 * 1024)
     lengths, pread = [], RealFile.pread
     monkeypatch.setattr(RealFile, "pread", lambda f, at, n: lengths.append(n) or pread(f, at, n))
-    with closing(RealDirectory(path)) as files, closing(volume.VolumeLog(files, disk_id)) as log:
+    with (
+        closing(RealDirectory(path)) as files,
+        closing(fragment_log.FragmentLog(files, disk_id)) as log,
+    ):
         assert (20240101 in log) == has_record
     assert sum(lengths) < 3 << 16
 

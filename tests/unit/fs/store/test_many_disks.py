@@ -19,7 +19,7 @@ from cfs.fs.kv import sqlite_store
 from cfs.fs.root.storage.placement.fragments import in_write_order
 from cfs.fs.store import recovery, transfer
 from cfs.fs.store.engine import Disk
-from cfs.fs.store.volume import VolumeLog
+from cfs.fs.store.fragment_log import FragmentLog
 
 from .rig import Rig, delete, listing, make_put, segment_of, store
 from .test_large_disks import Node, noise, open_real
@@ -68,7 +68,7 @@ def test_a_replay_reads_each_byte_once_and_in_order(monkeypatch):
     rig = Rig()
     store(rig.open(), *(make_put(n, noise(n, 3000 * n)) for n in range(1, 15)))
     rig.crash()
-    reads = results_of(monkeypatch, VolumeLog, "read_stored")
+    reads = results_of(monkeypatch, FragmentLog, "read_stored")
     assert len(listing(rig.open())) == 14
     assert len(reads) > 5
     assert all(args[1] + len(data) == then[1] for (args, data), (then, _) in pairwise(reads))

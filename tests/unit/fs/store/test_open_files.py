@@ -10,7 +10,7 @@ import pytest
 
 from cfs.fs.disk.real import RealDirectory
 from cfs.fs.store import open_files
-from cfs.fs.store.volume import VolumeLog
+from cfs.fs.store.fragment_log import FragmentLog
 
 from .rig import DISK_ID
 
@@ -54,7 +54,7 @@ def test_threads_share_more_files_than_may_be_open(tmp_path, monkeypatch):
         (tmp_path / f"{number:08d}.volume").write_bytes(bytes([number]) * 4096 * 13)
     directory = RealDirectory(tmp_path)
     before = descriptors()
-    log, start = VolumeLog(directory, DISK_ID), threading.Barrier(6)
+    log, start = FragmentLog(directory, DISK_ID), threading.Barrier(6)
 
     def work(seed):
         chance = random.Random(seed)

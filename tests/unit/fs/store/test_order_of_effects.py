@@ -74,11 +74,11 @@ def test_an_intact_record_is_deleted_only_after_its_successor_is_durable():
         done = effects(disk)
         store(disk, job(disk))
         assert done == expected.split(), name
-        assert disk.synced >= entry(disk).volume << 40 | entry(disk).offset + entry(disk).span
+        assert disk.synced >= entry(disk).log_file << 40 | entry(disk).offset + entry(disk).span
 
 
 def test_a_file_is_removed_after_its_tombstones_holes_and_the_index_are_durable():
-    rig, disk = with_fragment(volume=len(FRAGMENT))
+    rig, disk = with_fragment(file_bytes=len(FRAGMENT))
     done, free = effects(disk), disk.space()[1]
     delete(disk, 1)
     assert done == ["sync", "tombstone", "sync", "release", "forget_all", "punch"]
@@ -86,7 +86,7 @@ def test_a_file_is_removed_after_its_tombstones_holes_and_the_index_are_durable(
     done.clear()
     disk.checkpoint()
     assert done == ["sync", "commit", "remove", "sync_names"]
-    assert 1 not in disk.index.volumes
+    assert 1 not in disk.index.log_files
     rig.crash()
     rig.open_store(fresh=True)
     assert listing(rig.open()) == []
@@ -141,7 +141,7 @@ def test_a_replacement_in_the_group_of_a_deletion_is_stored():
 
 @pytest.mark.parametrize("rolls", [False, True])
 def test_a_group_whose_sync_fails_is_cut_off_and_keeps_its_own_errors(rolls):
-    rig, disk = with_fragment(volume=len(FRAGMENT) * (1 if rolls else 9))
+    rig, disk = with_fragment(file_bytes=len(FRAGMENT) * (1 if rolls else 9))
     end, jobs = disk.log.end, [make_put(2, b"new"), make_put(1, b"differs")]
     rig.directory.fail_sync()
     disk.commit(jobs, ())
@@ -185,7 +185,7 @@ def test_a_disk_takes_no_writes_while_its_index_is_far_behind(monkeypatch):
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
 def test_no_file_is_removed_until_all_holes_are_punched(code, monkeypatch):
     monkeypatch.setattr(engine, "PUNCHES_MAX", 1)
-    _, disk = with_fragment(volume=len(FRAGMENT))
+    _, disk = with_fragment(file_bytes=len(FRAGMENT))
     for number in range(2, 6):
         store(disk, make_put(number, FRAGMENT))
     with mock.patch.object(MemoryFile, "punch", no_space):

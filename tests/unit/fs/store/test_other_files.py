@@ -6,7 +6,7 @@ from cfs.core.errors import Refused
 from cfs.fs.store import index_files, layout
 from cfs.fs.store.index_files import IndexFiles
 
-from .test_ledger import Node1
+from .test_disk_list import Node1
 
 
 def test_a_node_creates_only_its_own_names_and_keeps_all_others(tmp_path):

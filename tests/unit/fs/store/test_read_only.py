@@ -17,7 +17,7 @@ from .rig import Rig, delete, listing, make_put, read, segment_of, store
 from .test_drainer import NUMBERS, in_memory, run
 from .test_service import World
 
-VOLUME = "00000001.volume"
+LOG_FILE = "00000001.volume"
 ON_TMPFS = """
 import pathlib, shutil, subprocess, sys
 from tests.unit.fs.store.rig import listing, make_put, read, store
@@ -96,7 +96,7 @@ def test_it_stays_while_one_fragment_has_no_copy():
         async with in_memory(World(), rigs) as node:
             await node.fill()
             node.source.disk.fenced, node.peers.up = True, False
-            rigs[0].directory.flip(VOLUME, node.held()[0][2].payload_at)
+            rigs[0].directory.flip(LOG_FILE, node.held()[0][2].payload_at)
             assert not any([(await node.step()).removed for _ in NUMBERS])
             node.peers.up = True
             await node.drain()

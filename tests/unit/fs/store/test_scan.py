@@ -1,4 +1,4 @@
-"""Tests that a volume scan covers every byte despite damage and holes."""
+"""Tests that a log_file scan covers every byte despite damage and holes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cfs.core.segment.record import (
     encode_header,
     place_of,
 )
-from cfs.fs.store.scan import Gap, ScannedRecord, scan_volume
+from cfs.fs.store.scan import Gap, ScannedRecord, scan_log_file
 
 from .rig import DISK_ID, segment_of
 
@@ -55,10 +55,10 @@ def test_damage_hides_only_the_affected_records(*, seed: int, verify: bool):
     if chance.random() < 0.3:
         del data[chance.randrange(len(data)) :]
     events = list(
-        scan_volume(
+        scan_log_file(
             lambda offset, length: bytes(data[offset : offset + length]),
             disk_id=DISK_ID,
-            volume=3,
+            log_file=3,
             start=0,
             size=len(data),
             verify=verify,

@@ -414,12 +414,12 @@ def test_real_files_survive_a_restart_with_any_index(tmp_path: Path, damage: str
         file.write_bytes(data)
     service = world.service(place)
     serve(service, check)
-    volume = tmp_path / "00000001.volume"
+    log_file = tmp_path / "00000001.volume"
     live = sum(len(p) + 64 for n, p in payloads.items() if n != 3)
-    assert volume.stat().st_blocks * 512 * 0.95 < live
+    assert log_file.stat().st_blocks * 512 * 0.95 < live
 
 
-def test_a_flipped_byte_in_a_real_volume_is_corrupt(tmp_path: Path):
+def test_a_flipped_byte_in_a_real_log_file_is_corrupt(tmp_path: Path):
     world = World(real=True)
     place = lock_disk(tmp_path)
     service = world.service(place)

@@ -30,7 +30,7 @@ moved_directories  moves the entry of such a directory while it is in use
 revalidation  holds path walks while a shard changes cached directory entries
 session       INIT, the read loop, blocked requests and interrupts
 relay         carries unanswered requests across a handover
-turns         shares /dev/fuse with the native engine, which answers reads
+shifts        shares /dev/fuse with the native engine, which answers reads
 syncing       lets the native engine serve bursts of small writes and fsyncs
 streaming     lets the native engine receive runs of large writes
 mountpoint    mounts with mount(2) or fusermount3, and unmounts

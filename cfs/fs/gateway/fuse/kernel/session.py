@@ -169,7 +169,7 @@ class Session:
         self._reading = trio.CancelScope()
         self._dropping = False
         self._after_request: Callable[[], Awaitable[None]] | None = None
-        """While set, this runs between requests; see `turns`."""
+        """While set, this runs between requests; see `shifts`."""
         self._nursery: trio.Nursery
         self.release_write_backs: Callable[[Callable[[int], bool]], None] = lambda _is_ending: None
         """Callback that ends the write-backs for which an ending process may be waiting."""

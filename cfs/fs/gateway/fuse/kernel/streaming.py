@@ -93,7 +93,7 @@ class StreamingSession(SyncingSession):
         return (
             self._taking is handle
             and self._engine is not None
-            and self._turn is None
+            and self._shift is None
             and not self._waiting
             and not handle.flags & os.O_APPEND
             and not may_have_privileges(self._files, ino, ids=True)
@@ -102,7 +102,7 @@ class StreamingSession(SyncingSession):
         )
 
     def _take_writes(self, handle: Handle, grant: Grant) -> trio.Event:
-        """Start an intake, and return the event of the end of its turn."""
+        """Start an intake, and return the event of the end of its shift."""
         assert self._engine is not None
         intake = self._engine.take_writes(self._model, grant, self._head, self._receive_buffer.rest)
 
@@ -118,5 +118,5 @@ class StreamingSession(SyncingSession):
                 self._meter.add_writes(counts, seconds, size)
 
         handle.file.intake = finish
-        self._turn = trio.Event()
-        return self._turn
+        self._shift = trio.Event()
+        return self._shift

@@ -17,7 +17,7 @@ from cfs.fs.gateway.fuse.kernel.message import HEADER, WRITE_OUT, Request
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 from cfs.fs.gateway.fuse.kernel.operations import Operations
 from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult
-from cfs.fs.gateway.fuse.kernel.turns import SharedSession
+from cfs.fs.gateway.fuse.kernel.shifts import SharedSession
 from cfs.fs.gateway.privileges import may_have_privileges
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ class SyncingSession(SharedSession):
     def _may_burst(self, request: Request) -> bool:
         return (
             self._engine is not None
-            and self._turn is None
+            and self._shift is None
             and not self._waiting
             and len(request.data) <= self._files.client.limits.inline_awaited
             and not may_have_privileges(self._files, request.node, ids=True)

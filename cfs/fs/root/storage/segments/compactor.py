@@ -31,7 +31,7 @@ from cfs.core.api.cluster import Profile
 from cfs.core.api.repack import Source
 from cfs.core.errors import CfsError, Malformed
 from cfs.core.ids import class_of_segment, volume_of_segment
-from cfs.core.meta.mirror import ABSENT
+from cfs.core.meta.secondary import ABSENT
 from cfs.core.place import classes
 from cfs.core.root import sites
 from cfs.core.root.rates import Rate, default_rate, growth

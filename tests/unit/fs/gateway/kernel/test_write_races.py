@@ -275,11 +275,11 @@ def test_many_reads_and_the_turns_of_the_engine_stay_in_the_log():
         assert len(reads._records[ino].reads) <= read_log.RANGES_MAX
         assert reads.was_read(ino, 0, 1, WRITER)
         reads.clear(ino)
-        reads.turns += 1
+        reads.shifts += 1
         assert not reads.was_read(ino)
         with patch.object(mount.files.handle(mount.fh).file, "loan", object()):
             reads.note_loan(ino)
-        reads.turns += 1
+        reads.shifts += 1
         assert reads.was_read(ino, 1 << 40, 1 << 41, WRITER)
         mount.operations.replies.inodes.forget([(ino, 1)])
         assert not len(reads)

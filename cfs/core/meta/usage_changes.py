@@ -25,7 +25,7 @@ _CHECKED_BYTES = 1 << 28
 """Smaller steps need no check, because it would take 2^35 of them to use up the rest."""
 
 
-class Ledger:
+class UsageChanges:
     """The unwritten quota usage changes of one batch of metadata operations."""
 
     def __init__(self, kv: Writer) -> None:

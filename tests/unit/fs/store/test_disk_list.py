@@ -18,8 +18,15 @@ from cfs.core.errors import CfsError, Refused, cause_of
 from cfs.fs.disk.memory import MemoryDirectory, MemoryStateFile
 from cfs.fs.disk.whole import RealStateFile
 from cfs.fs.store import identity
+from cfs.fs.store.disk_list import (
+    FILE_NAME,
+    DiskList,
+    DiskProbe,
+    OwnedDisk,
+    check_disks,
+    follow_moves,
+)
 from cfs.fs.store.layout import path_of
-from cfs.fs.store.ledger import FILE_NAME, DiskProbe, Ledger, OwnedDisk, check_disks, follow_moves
 from cfs.fs.store.service import StorageService
 
 from .test_service import CLUSTER, World, fragment
@@ -89,17 +96,17 @@ def test_no_fault_of_the_list_lets_an_empty_mount_point_pass_for_a_disk():
     """The list suffers a power failure, each flipped bit, and its loss, while `/b` is unmounted."""
     probes = [DiskProbe(path="/a", disk_id="0a"), DiskProbe(path="/b")]
     disk = MemoryDirectory()
-    ledger = Ledger(MemoryStateFile(disk, FILE_NAME), "/node")
+    disk_list = DiskList(MemoryStateFile(disk, FILE_NAME), "/node")
 
     def check():
         with contextlib.suppress(CfsError):
-            verdict = check_disks(ledger.read(), probes, served=True, directory="/node")
+            verdict = check_disks(disk_list.read(), probes, served=True, directory="/node")
             assert "/b" in verdict.refused
             assert not verdict.lost
 
-    ledger.write([owned("0a", "/a"), owned("0b", "/b")])
+    disk_list.write([owned("0a", "/a"), owned("0b", "/b")])
     disk.crash()
-    assert len(ledger.read()) == 2
+    assert len(disk_list.read()) == 2
     image = disk.image()
     for bit in range(8 * disk.open(FILE_NAME).size()):
         disk.flip(FILE_NAME, bit // 8, 1 << bit % 8)
@@ -107,7 +114,7 @@ def test_no_fault_of_the_list_lets_an_empty_mount_point_pass_for_a_disk():
         disk.revert(image)
     disk.vanish()
     with pytest.raises(OSError, match="Input/output"):
-        ledger.read()
+        disk_list.read()
     disk.reappear()
     disk.remove(FILE_NAME)
     check()
@@ -137,8 +144,8 @@ class Node1(World):
         )
         self.map = msgspec.structs.replace(self.map, nodes=(node,))
 
-    def ledger(self) -> Ledger:
-        return Ledger(RealStateFile(self.path / FILE_NAME), str(self.path))
+    def disk_list(self) -> DiskList:
+        return DiskList(RealStateFile(self.path / FILE_NAME), str(self.path))
 
     def node(self, *names: str) -> StorageService:
         return StorageService(
@@ -150,7 +157,7 @@ class Node1(World):
             entropy=self,
             cluster_map=lambda: self.map,
             reserve_bytes=0,
-            ledger=self.ledger(),
+            disk_list=self.disk_list(),
         )
 
     def serve(self, *names: str, missing: str = "") -> list[str]:
@@ -185,7 +192,7 @@ class Node1(World):
 def test_an_empty_directory_is_refused_until_the_disk_is_replaced(tmp_path: Path, *, listed: bool):
     world = Node1(tmp_path)
     assert world.serve("disk") == []
-    [disk] = world.ledger().read() or ()
+    [disk] = world.disk_list().read() or ()
     world.know(NodeState.IN)
     shutil.rmtree(tmp_path / "disk")
     if not listed:
@@ -197,9 +204,9 @@ def test_an_empty_directory_is_refused_until_the_disk_is_replaced(tmp_path: Path
         assert (disk.disk_id in str(caught.value)) == listed
         assert not list(tmp_path.glob("disk/*"))
         (tmp_path / "disk").mkdir(exist_ok=True)
-    world.ledger().write([msgspec.structs.replace(disk, given_up=True)])
+    world.disk_list().write([msgspec.structs.replace(disk, given_up=True)])
     assert world.serve("disk") == []
-    [new] = world.ledger().read() or ()
+    [new] = world.disk_list().read() or ()
     assert new.disk_id != disk.disk_id
     assert not new.given_up
 
@@ -218,7 +225,7 @@ def test_the_other_disks_serve_and_a_remounted_disk_is_opened(tmp_path: Path, mo
 def test_a_missing_disk_is_expected_where_the_one_at_its_path_was(tmp_path: Path):
     world = Node1(tmp_path)
     world.serve("a", "b")
-    missing, _ = world.ledger().read() or ()
+    missing, _ = world.disk_list().read() or ()
     shutil.rmtree(tmp_path / "a")
     (tmp_path / "b").rename(tmp_path / "a")
     (tmp_path / "b").mkdir()
@@ -262,7 +269,7 @@ def test_a_disk_is_replaced_while_the_node_runs(tmp_path: Path, monkeypatch, *, 
     monkeypatch.setattr("cfs.fs.store.service.READERS_S", 0)
     world = Node1(tmp_path)
     world.serve("a", "b")
-    kept, old = world.ledger().read() or ()
+    kept, old = world.disk_list().read() or ()
     errors = [] if was_open else [errno.EIO]
     fail_openings(monkeypatch, "b", errors)
     service = world.node("a", "b")
@@ -275,11 +282,11 @@ def test_a_disk_is_replaced_while_the_node_runs(tmp_path: Path, monkeypatch, *, 
             await nursery.start(service.run)
             (tmp_path / "b").rename(tmp_path / "detached")
             (tmp_path / "b").mkdir()
-            world.ledger().write([kept, msgspec.structs.replace(old, given_up=True)])
+            world.disk_list().write([kept, msgspec.structs.replace(old, given_up=True)])
             with trio.fail_after(20):
                 while not in_use() - {kept.disk_id, old.disk_id}:  # noqa: ASYNC110 - no event
                     await trio.sleep(0.05)
-            assert in_use() == {disk.disk_id for disk in world.ledger().read() or ()}
+            assert in_use() == {disk.disk_id for disk in world.disk_list().read() or ()}
             assert (len(in_use()), service.stat().warnings) == (2, ())
             assert service.stat().lost_ms
             nursery.cancel_scope.cancel()
@@ -311,7 +318,7 @@ def test_a_running_node_lists_the_sizes_once_the_level_allows(tmp_path: Path, mo
             with trio.fail_after(20):
                 while service._opener.has_pending:  # noqa: ASYNC110 - no event to wait for
                     await trio.sleep(0.05)
-            [listed] = world.ledger().read() or ()
+            [listed] = world.disk_list().read() or ()
             assert listed.size == pytest.approx(service.stat().capacity, rel=0.01)
             nursery.cancel_scope.cancel()
 
@@ -330,7 +337,7 @@ def test_removing_a_disk_records_its_fragments_as_lost(tmp_path: Path):
             nursery.cancel_scope.cancel()
 
     trio.run(main)
-    assert [Path(disk.path).name for disk in world.ledger().read() or ()] == ["a"]
+    assert [Path(disk.path).name for disk in world.disk_list().read() or ()] == ["a"]
 
 
 @pytest.mark.parametrize(("found", "is_refused"), [("/", True), ("/srv", False), ("/srv/d", False)])
@@ -343,8 +350,8 @@ def test_a_replacement_is_not_accepted_on_a_file_system_further_up(found: str, *
 
 
 def test_the_golden_bytes_of_a_disk_with_its_mount_point(tmp_path: Path):
-    ledger = Ledger(RealStateFile(tmp_path / FILE_NAME), "/node")
-    ledger.write([OwnedDisk(disk_id="aa", path="/srv/d", mount_point="/srv")])
+    disk_list = DiskList(RealStateFile(tmp_path / FILE_NAME), "/node")
+    disk_list.write([OwnedDisk(disk_id="aa", path="/srv/d", mount_point="/srv")])
     assert b"".join((tmp_path / FILE_NAME).read_bytes().split()) == (
         b'{"format":1,"disks":[{"disk_id":"aa","path":"/srv/d","given_up":false,'
         b'"mount_point":"/srv"}]}'
@@ -352,8 +359,8 @@ def test_the_golden_bytes_of_a_disk_with_its_mount_point(tmp_path: Path):
 
 
 def test_the_golden_bytes_of_a_disk_with_its_size_and_group(tmp_path: Path):
-    ledger = Ledger(RealStateFile(tmp_path / FILE_NAME), "/node")
-    ledger.write([OwnedDisk(disk_id="bb", path="/srv/d", size=4096, group="aa")])
+    disk_list = DiskList(RealStateFile(tmp_path / FILE_NAME), "/node")
+    disk_list.write([OwnedDisk(disk_id="bb", path="/srv/d", size=4096, group="aa")])
     assert b"".join((tmp_path / FILE_NAME).read_bytes().split()) == (
         b'{"format":1,"disks":[{"disk_id":"bb","path":"/srv/d","given_up":false,'
         b'"size":4096,"group":"aa"}]}'

@@ -1,6 +1,6 @@
 """The Raft commands with which a secondary site's shards apply the primary's metadata.
 
-The `mirror` module applies them.
+The `secondary` module applies them.
 
 `number` identifies the replication pass and increases with each one, so a delayed command of an
 earlier pass is refused. 0 skips this check.

@@ -1,7 +1,7 @@
 """A FUSE session that shares /dev/fuse with the native engine.
 
 Python offers the engine each READ of a large file, and a READ that fetches a whole small one. After
-`TURN_READS` in a row it also gives the engine the turn: the engine reads the device until a request
+`SHIFT_READS` in a row it also gives the engine a shift: the engine reads the device until a request
 arrives that it cannot serve. That request and every failed read come back in wire format, and are
 dispatched like any other.
 
@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 
 FILE_BYTES_MIN = 1 << 20
 """Smaller files are lent only for one read of all their data; parts would not repay a table."""
-TURN_READS = 4
-"""Consecutive native reads after which the engine gets the turn, which costs two wakeups."""
+SHIFT_READS = 4
+"""Consecutive native reads after which the engine gets a shift, which costs two wakeups."""
 FINISH_POLL_S = 0.005
 INTERRUPTS_MAX = 256
 """Interrupts remembered for reads that may come back; the engine holds at most this many."""
@@ -57,9 +57,9 @@ class SharedSession(Relay):
         """The engine's side of the device, while it accepts reads."""
         self._run_length = 0
         self._offered = False
-        self._turn: trio.Event | None = None
+        self._shift: trio.Event | None = None
         """An event that exists while the engine reads the device."""
-        self._has_read_turn = False
+        self._has_read_shift = False
         self._interrupted: deque[int] = deque(maxlen=INTERRUPTS_MAX)
         self._read_in_python = self._handlers[Opcode.READ]
         self._handlers[Opcode.READ] = self._read
@@ -80,7 +80,7 @@ class SharedSession(Relay):
                 tasks.cancel_scope.cancel()
             self._engine = self._after_request = None
             engine.recall()
-            while self._turn is not None or engine.in_flight():
+            while self._shift is not None or engine.in_flight():
                 await trio.lowlevel.wait_readable(engine.fileno())
                 self._dispatch(engine.events())
             self._dispatch(engine.events())
@@ -101,7 +101,7 @@ class SharedSession(Relay):
             self._finishing -= 1
 
     def _has_unread(self) -> bool:
-        return self._turn is not None or super()._has_unread()  # the engine may hold one
+        return self._shift is not None or super()._has_unread()  # the engine may hold one
 
     def _read(self, request: Request) -> HandlerResult:
         is_taken = not self._finishing and self._offer(request)
@@ -112,7 +112,7 @@ class SharedSession(Relay):
         if not flags & READ_LOCKOWNER:
             self._reads.note(request.node, offset, size, request.pid)
         self._offered = True
-        self._after_request = self._pass_turn
+        self._after_request = self._offer_shift
         return None
 
     def _offer(self, request: Request) -> bool:
@@ -158,19 +158,19 @@ class SharedSession(Relay):
             self._files.client.access_times.note(handle.file.inode, attr, handle.file.mtime_ns)
         return taken
 
-    async def _pass_turn(self) -> None:
-        """Count consecutive native reads; after enough, wait while the engine has the turn."""
+    async def _offer_shift(self) -> None:
+        """Count consecutive native reads; after enough, wait while the engine has a shift."""
         self._run_length = self._run_length + 1 if self._offered else 0
         self._offered = False
         if not self._run_length:
             self._after_request = None
-        elif self._run_length >= TURN_READS and self._engine is not None:
+        elif self._run_length >= SHIFT_READS and self._engine is not None:
             self._run_length = 0
-            self._turn = trio.Event()
-            self._reads.turns += 1
-            self._has_read_turn = True
-            self._engine.take_turn()
-            await self._turn.wait()
+            self._shift = trio.Event()
+            self._reads.shifts += 1
+            self._has_read_shift = True
+            self._engine.begin_shift()
+            await self._shift.wait()
 
     async def _follow(self, engine: cfs_engine.Device) -> None:
         while True:
@@ -178,7 +178,7 @@ class SharedSession(Relay):
             self._dispatch(engine.events())
 
     def _dispatch(self, events: cfs_engine.DeviceEvents) -> None:
-        self._reads.turns += self._has_read_turn  # before a write that has ended the turn
+        self._reads.shifts += self._has_read_shift  # before a write that has ended the shift
         for ino in events.failed:
             self._loans.failed(ino)
         for message in events.requests:
@@ -188,9 +188,9 @@ class SharedSession(Relay):
                 self._nursery.start_soon(self._cancel_if_killed, self._waiting[unique][0])
         for ino, offset in events.wanted:
             self._loans.extend(ino, offset)
-        if events.turn_ended and self._turn is not None:
-            self._turn.set()
-            self._turn, self._has_read_turn = None, False
+        if events.shift_ended and self._shift is not None:
+            self._shift.set()
+            self._shift, self._has_read_shift = None, False
 
     def _interrupt(self, request: Request) -> HandlerResult:
         if request.fields[0] not in self._waiting:

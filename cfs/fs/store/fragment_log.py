@@ -1,18 +1,16 @@
 """The fragment log of one disk: numbered append-only files of records.
 
-This package calls such a file a volume. It is unrelated to the volumes of tenants.
-
 Owns the files `NNNNNNNN.volume` of a directory: which one takes appends (always the highest
 number), when the next begins, and how a failed append is undone. What a record means is the
 engine's.
 
 Invariants:
 
-* A volume's number is never given twice: the highest is never removed, and a new one's name is
+* A log file's number is never given twice: the highest is never removed, and a new one's name is
   durable before its first record can be acknowledged.
 * Every append begins at `end`, a multiple of the record alignment; a failed one is cut off again.
   When even that fails the log is `broken`: it takes no more appends.
-* Only the highest volume can hold bytes that were not synced: a volume is synced before the next
+* Only the highest log file can hold bytes that were not synced: each is synced before the next
   one is made.
 
 Appends come from one thread at a time; everything else from any.
@@ -40,9 +38,9 @@ from cfs.fs.disk.port import Directory, File
 from cfs.fs.disk.real import RealFile
 from cfs.fs.store.open_files import OpenFiles
 from cfs.fs.store.record_image import RecordImage
-from cfs.fs.store.scan import Gap, scan_volume
+from cfs.fs.store.scan import Gap, scan_log_file
 
-VOLUME_BYTES_MAX = 1 << 30
+FILE_BYTES_MAX = 1 << 30
 MEASURED_FILES_MAX = 32
 """The files whose disk space one call of `allocated` reads. Each may cost a seek."""
 
@@ -59,7 +57,7 @@ _RUN_BYTES = 4 << 20
 _Forget = Callable[[int, int], None]
 _ReadNow = Callable[[int, int], bytes | bytearray | None]
 
-VOLUME_NAME = re.compile(r"(\d{8,})\.volume")
+LOG_FILE_NAME = re.compile(r"(\d{8,})\.volume")
 _PLAUSIBLE_STEP = 1_000_000
 """The largest distance between file numbers that needs no evidence. It takes a PiB of writes."""
 _END_BYTES = 32 << 20
@@ -71,24 +69,24 @@ _ZEROES = bytes(4096)
 class _Run:
     """A written range of a fragment log file that is still in the page cache."""
 
-    __slots__ = ("length", "offset", "volume")
+    __slots__ = ("length", "log_file", "offset")
 
-    def __init__(self, volume: int, offset: int, length: int) -> None:
-        self.volume = volume
+    def __init__(self, log_file: int, offset: int, length: int) -> None:
+        self.log_file = log_file
         self.offset = offset
         self.length = length
 
 
-class VolumeLog:
+class FragmentLog:
     """The append-only files in which one disk stores its fragments."""
 
     def __init__(
-        self, directory: Directory, disk_id: bytes, *, volume_bytes_max: int = VOLUME_BYTES_MAX
+        self, directory: Directory, disk_id: bytes, *, file_bytes_max: int = FILE_BYTES_MAX
     ) -> None:
         self.disk_id = disk_id
         self.broken = False
         self._directory = directory
-        self.volume_bytes_max = volume_bytes_max
+        self.file_bytes_max = file_bytes_max
         self._files = OpenFiles(self._open)
         self._allocated: dict[int, int] = {}
         """The disk space of each file when it was last measured."""
@@ -140,13 +138,13 @@ class VolumeLog:
                 return _name(number)
         return ""
 
-    def __contains__(self, volume: int) -> bool:
-        return volume in self._numbers
+    def __contains__(self, log_file: int) -> bool:
+        return log_file in self._numbers
 
-    def path(self, volume: int) -> str | None:
+    def path(self, log_file: int) -> str | None:
         """Return the path of a fragment log file, or None on a simulated disk."""
         directory = getattr(self._directory, "path", None)
-        return None if directory is None else f"{directory}/{_name(volume)}"
+        return None if directory is None else f"{directory}/{_name(log_file)}"
 
     def append(self, records: Sequence[tuple[Record, Payload]]) -> list[tuple[int, int]]:
         """Append records to the fragment log without syncing; return each file and offset.
@@ -155,7 +153,7 @@ class VolumeLog:
         """
         assert not self.broken
         total = sum(record.span for record, _ in records)
-        if self.end and self.end + total > self.volume_bytes_max:
+        if self.end and self.end + total > self.file_bytes_max:
             self._roll()
         offset = self.end
         locations = []
@@ -181,7 +179,7 @@ class VolumeLog:
             raise
         if began != self.end:
             self.broken = True
-            raise OSError(errno.EIO, f"volume {self.active} ends at {began}, not {self.end}")
+            raise OSError(errno.EIO, f"log file {self.active} ends at {began}, not {self.end}")
         self._track_cached(self.end, offset - self.end)
         self.end = offset
         return locations
@@ -205,9 +203,9 @@ class VolumeLog:
                 file.sync()
         self.end = end
 
-    def sync(self, volume: int | None = None) -> None:
+    def sync(self, log_file: int | None = None) -> None:
         """Sync the appends and punched holes of a fragment log file, by default the active one."""
-        with self._files.using(self.active if volume is None else volume) as file:
+        with self._files.using(self.active if log_file is None else log_file) as file:
             file.sync()
 
     def release(self) -> None:
@@ -218,25 +216,25 @@ class VolumeLog:
         while self._cached_bytes > CACHE_BYTES:
             run = self._cached.popleft()
             self._cached_bytes -= run.length
-            with self._files.if_open(run.volume) as file:
+            with self._files.if_open(run.log_file) as file:
                 _forget(file, run.offset, run.length)
 
-    def read_stored(self, volume: int, offset: int, length: int) -> bytes:
+    def read_stored(self, log_file: int, offset: int, length: int) -> bytes:
         """Read a byte range of a fragment log file from the disk itself, bypassing the page cache.
 
         It otherwise behaves like `read`.
         """
-        with self._files.using(volume) as file:
+        with self._files.using(log_file) as file:
             return file.read_stored(offset, length)
 
-    def read(self, volume: int, offset: int, length: int) -> bytes:
+    def read(self, log_file: int, offset: int, length: int) -> bytes:
         """Read a range of a fragment log file; short at its end. Raises NotFound or OSError."""
-        with self._files.using(volume) as file:
+        with self._files.using(log_file) as file:
             return file.pread(offset, length)
 
-    def read_uncached(self, volume: int, offset: int, length: int) -> memoryview:
+    def read_uncached(self, log_file: int, offset: int, length: int) -> memoryview:
         """Read a synced range from the disk, and leave the page cache to more useful data."""
-        with self._files.using(volume) as file:
+        with self._files.using(log_file) as file:
             try:
                 data = file.read_direct(offset, length) if isinstance(file, RealFile) else None
             except OSError as error:
@@ -249,59 +247,59 @@ class VolumeLog:
                 _forget(file, offset, length)
             return data
 
-    def forget(self, volume: int, offset: int, length: int) -> None:
+    def forget(self, log_file: int, offset: int, length: int) -> None:
         """Drop a range from the page cache, so that the next read comes from disk."""
-        with self._files.using(volume) as file:
+        with self._files.using(log_file) as file:
             _forget(file, offset, length)
 
-    def read_now(self, volume: int, offset: int, length: int) -> bytes | bytearray | None:
+    def read_now(self, log_file: int, offset: int, length: int) -> bytes | bytearray | None:
         """Read a range from the page cache without blocking; None if it is not cached."""
-        with self._files.if_open(volume) as file:
+        with self._files.if_open(log_file) as file:
             pread_now: _ReadNow | None = getattr(file, "pread_now", None)
             return None if pread_now is None else pread_now(offset, length)
 
-    def punch(self, volume: int, offset: int, length: int) -> None:
+    def punch(self, log_file: int, offset: int, length: int) -> None:
         """Free a deleted fragment log record's disk blocks by punching a hole.
 
-        This is durable after a sync of the volume. Raises OSError.
+        This is durable after a sync of the log file. Raises OSError.
         """
-        with self._files.using(volume) as file:
+        with self._files.using(log_file) as file:
             file.punch(offset, aligned(length))
-        self._unmeasured.add(volume)
+        self._unmeasured.add(log_file)
 
-    def remove(self, volume: int) -> None:
+    def remove(self, log_file: int) -> None:
         """Remove a fragment log file without live records; durable after `sync_names`."""
-        assert volume != self.active
-        self._numbers.discard(volume)  # first, so that `lost_file` does not miss it
-        self._directory.remove(_name(volume))
-        self._allocated.pop(volume, None)
-        self._files.retire(volume)
+        assert log_file != self.active
+        self._numbers.discard(log_file)  # first, so that `lost_file` does not miss it
+        self._directory.remove(_name(log_file))
+        self._allocated.pop(log_file, None)
+        self._files.retire(log_file)
 
     def sync_names(self) -> None:
         """Sync the directory, so that the removal of fragment log files is durable."""
         self._directory.sync()
 
-    def size(self, volume: int) -> int:
+    def size(self, log_file: int) -> int:
         """Return a fragment log file's size in bytes, including holes."""
-        with self._files.using(volume) as file:
+        with self._files.using(log_file) as file:
             return file.size()
 
-    def extents(self, volume: int) -> Iterator[tuple[int, int]]:
+    def extents(self, log_file: int) -> Iterator[tuple[int, int]]:
         """Yield the start and end of each part of a file between its holes. Raises OSError."""
-        size, end = self.size(volume), 0
+        size, end = self.size(log_file), 0
         while end < size:
-            with self._files.using(volume) as file:
+            with self._files.using(log_file) as file:
                 start, end = _next_extent(file, end, size)
             yield start, end
 
-    def allocated_to(self, volume: int) -> int:
+    def allocated_to(self, log_file: int) -> int:
         """Return the bytes of disk space that one file occupies. Raises NotFound, OSError."""
-        with self._files.using(volume) as file:
+        with self._files.using(log_file) as file:
             return file.allocated()
 
-    def is_joined(self, volume: int) -> bool:
+    def is_joined(self, log_file: int) -> bool:
         """Return whether holes may free nothing in a file; see `RealFile.is_joined`."""
-        with self._files.using(volume) as file:
+        with self._files.using(log_file) as file:
             return isinstance(file, RealFile) and file.is_joined()
 
     def allocated(self, estimate: Callable[[int], int]) -> int:
@@ -328,7 +326,7 @@ class VolumeLog:
 
     def _own_numbers(self) -> set[int]:
         """Return the numbers of the log's files, without names such as `20240101.volume`."""
-        matches = (VOLUME_NAME.fullmatch(name) for name in self._directory.names())
+        matches = (LOG_FILE_NAME.fullmatch(name) for name in self._directory.names())
         own, previous = set(), 0
         for number in sorted({int(m[1]) for m in matches if m and m[0] == _name(int(m[1]))}):
             if number - previous <= _PLAUSIBLE_STEP or not self._is_foreign(number):
@@ -351,7 +349,7 @@ class VolumeLog:
                 isinstance(file, RealFile) and os.fstat(file.fileno()).st_uid != os.geteuid()
             )
             scan = partial(
-                scan_volume, file.pread, disk_id=self.disk_id, volume=number, verify=False
+                scan_log_file, file.pread, disk_id=self.disk_id, log_file=number, verify=False
             )
             for start, end in _ends(file):
                 for part in scan(start=start, size=end):
@@ -363,7 +361,7 @@ class VolumeLog:
     def _track_cached(self, offset: int, length: int) -> None:
         self._cached_bytes += length
         last = self._cached[-1] if self._cached else None
-        if last is not None and last.volume == self.active and last.length < _RUN_BYTES:
+        if last is not None and last.log_file == self.active and last.length < _RUN_BYTES:
             last.length = offset + length - last.offset
         else:
             self._cached.append(_Run(self.active, offset, length))
@@ -380,11 +378,11 @@ class VolumeLog:
         self._directory.sync()
         self._numbers.add(number)
 
-    def _open(self, volume: int) -> File:
-        if volume in self._numbers:
+    def _open(self, log_file: int) -> File:
+        if log_file in self._numbers:
             with contextlib.suppress(FileNotFoundError):
-                return self._directory.open(_name(volume))
-        raise NotFound(f"volume {volume} is not on this disk")
+                return self._directory.open(_name(log_file))
+        raise NotFound(f"log file {log_file} is not on this disk")
 
 
 def _forget(file: File | None, offset: int, length: int) -> None:

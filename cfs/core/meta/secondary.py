@@ -1,4 +1,4 @@
-"""A metadata shard at a secondary site, which mirrors the same shard at the primary.
+"""A metadata shard at a secondary site, which follows the same shard at the primary.
 
 Records first arrive *staged* (`Stage`) and invisible. Once every shard has its records, they are
 applied, a few thousand per log entry (`ApplyStaged`). Readers wait meanwhile, so they see one
@@ -22,7 +22,9 @@ from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import collection, keys, local_snapshots, lost_delegations
 from cfs.core.meta.chunk_search import MISSING
 from cfs.core.meta.draft import Draft
-from cfs.core.meta.mirror_commands import (
+from cfs.core.meta.records import INODE, PAGE, PRESENT, STATE, Present, since_of
+from cfs.core.meta.results import BatchResult, Done, Scanned
+from cfs.core.meta.secondary_commands import (
     ApplyStaged,
     Evict,
     Follow,
@@ -31,8 +33,6 @@ from cfs.core.meta.mirror_commands import (
     SwapCheckpoint,
     Unstage,
 )
-from cfs.core.meta.records import INODE, PAGE, PRESENT, STATE, Present, since_of
-from cfs.core.meta.results import BatchResult, Done, Scanned
 from cfs.core.meta.versions import EPOCH_MAX
 
 SHARED = frozenset(b"idEebnxouhHNyYgqfmpUJBC")
@@ -55,7 +55,7 @@ _OWN = ("hlc", "locks", "file_locks", "condemned", "deleted", "round_closed", "c
 
 
 def is_secondary(kv: Reader) -> bool:
-    """Return whether the metadata shard is a secondary that mirrors another site."""
+    """Return whether the metadata shard is a secondary that follows another site."""
     return kv.get(keys.FOLLOWS) is not None
 
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.errors import Refused
 from cfs.core.kv import MemoryStore
-from cfs.core.meta import keys, mirror, pages
+from cfs.core.meta import keys, pages, secondary
 from cfs.core.meta.commands import ApplyStaged, Lead, Stage, SwapCheckpoint, Unstage
 from cfs.core.meta.records import CHECKPOINT, Checkpoint, since_of
 from tests.model.shard_world import World
@@ -17,7 +17,7 @@ from tests.model.test_history import SnapshotModel, _small_steps  # noqa: F401 -
 
 def shared(kv: MemoryStore) -> dict[bytes, bytes]:
     """Return the metadata records that are replicated between sites."""
-    return {key: value for key, value in kv.scan(b"\0", b"\xff") if key[0] in mirror.SHARED}
+    return {key: value for key, value in kv.scan(b"\0", b"\xff") if key[0] in secondary.SHARED}
 
 
 def relocated(key: bytes, value: bytes) -> bytes:
@@ -68,7 +68,7 @@ class ReplicatedModel(SnapshotModel):
     def take_over(self) -> None:
         self.replicate()
         self.follower.one(0, Lead())
-        assert not mirror.is_secondary(self.follower.kvs[0])
+        assert not secondary.is_secondary(self.follower.kvs[0])
         self.world = self.follower
         for frozen in self.frozen:
             frozen.world = self.follower

@@ -108,7 +108,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     """The disks given up as lost, whose fragments must be rebuilt."""
 
 
-class Ledger:
+class DiskList:
     """A node's disk list; `directory` is the node's directory, used in messages."""
 
     def __init__(self, file: StateFile, directory: str) -> None:

@@ -60,7 +60,7 @@ class Promises:
         return self.current() | blocks_of(chain(in_snapshots, self.trash.values()))
 
 
-class Ledger:
+class Oracle:
     """Tracks the promises, and the blocks that each place is known to have."""
 
     def __init__(self, seed: str) -> None:
