@@ -252,9 +252,13 @@ class Rogue:
         self._peers: dict[str, Peer] = {}
         self._service = Service(
             handlers=handles(CLIENT_RECALL, self._recall),
-            epoch=lambda: scene.cluster.root_server().status.map.epoch,
+            epoch=self._epoch,
             on_epoch=lambda _epoch: None,
         )
+
+    def _epoch(self) -> int:
+        server = self._scene.cluster.root_server()  # None while the power is cut
+        return 0 if server is None else int(server.status.map.epoch)
 
     def _recall(self, _context: Any, request: meta.Recall, _payload: Any) -> meta.Empty:
         self.recalls.append(request)
