@@ -151,7 +151,11 @@ class MasterKeyFile:
         if self._is_wrong and not self._checks_start:
             self._is_wrong = not self._is_in_use(self._intact.data)
         try:
-            if (found := _read(self._path)).data != self._intact.data:
+            found = _read(self._path)
+            if found.inode != self._intact.inode:  # a later file may get the freed number again
+                is_equal = found.data == self._intact.data
+                self._intact = self._intact._replace(inode=found.inode if is_equal else -1)
+            if found.data != self._intact.data:
                 is_new = self._is_wrong or found.inode != self._intact.inode
                 if is_new and len(found.data) == MASTER_KEY_BYTES and self._is_in_use(found.data):
                     self._intact, self._is_wrong = found, False

@@ -554,6 +554,19 @@ def test_the_copies_do_not_follow_a_damaged_master_key(machine, damage):
     machine.assert_restorable(key=key)
 
 
+@pytest.mark.parametrize("between", [b"k" * 32, b"x" * 32], ids=["equal", "wrong"])
+def test_a_new_master_key_counts_in_a_file_that_has_the_first_ones_number(tmp_path, between):
+    path, first, new = tmp_path / "master.key", tmp_path / "first", bytes(32)
+    path.write_bytes(b"k" * 32)
+    file = MasterKeyFile(path, lambda key: key == new)
+    path.rename(first)
+    path.write_bytes(between)
+    assert file.read().key == b"k" * 32
+    first.write_bytes(new)
+    first.rename(path)
+    assert (file.read().key, file.damage) == (new, "")
+
+
 @pytest.mark.parametrize("is_wrong_at_start", [False, True])
 def test_a_shard_process_takes_only_the_key_that_its_main_process_uses(machine, is_wrong_at_start):
     right, wrong = machine.home.master_key(), b"x" * 32
