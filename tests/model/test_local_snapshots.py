@@ -28,7 +28,7 @@ from cfs.core.meta.records import INLINE, INODE
 from cfs.core.meta.reencryption import OldKeyQuery, old_pages
 from tests.model.shard_world import World, check
 from tests.model.test_history import Frozen, _small_steps  # noqa: F401 - a fixture
-from tests.model.test_mirror import ReplicatedModel, relocated, shared
+from tests.model.test_secondary_shard import ReplicatedModel, relocated, shared
 
 NAMES = {
     "create": 6,

@@ -38,4 +38,4 @@ def test_a_changed_interface_has_a_new_number():
         if isinstance(node, ast.FunctionDef)
     ]
     digest = hashlib.sha256("\n".join(sorted(signatures)).encode()).hexdigest()[:12]
-    assert (native.INTERFACE, digest) == (11, "7e5d1510f81c")
+    assert (native.INTERFACE, digest) == (12, "21a67a1fe7fc")

@@ -23,7 +23,7 @@ from cfs.net.workers import Worker
 
 NOW_NS = 10**18
 OLD = FragmentEntry(
-    volume=1,
+    log_file=1,
     offset=0,
     payload_length=1,
     data=2,
