@@ -366,7 +366,7 @@ def test_pyfuse3_lists_the_name_of_a_file_that_a_silent_mount_is_writing(cluster
 def test_a_mount_that_sees_no_locks_stops_sqlite_after_a_loss(cluster, other, tmp_path):
     set_grace(cluster, 0)
     client = tmp_path / "client"
-    with cluster.mounted(tmp_path / "blind", "--binding", "pyfuse3", directory=client) as mount:
+    with cluster.mounted(tmp_path / "lockless", "--binding", "pyfuse3", directory=client) as mount:
         with contextlib.closing(sqlite3.connect(mount / "blind.db")) as database:
             database.executescript(
                 "pragma journal_mode=wal; create table t as select 'old' as who;"
