@@ -95,7 +95,7 @@ def test_a_drained_disk_never_counts_as_missing(tmp_path):
 
             def is_done():
                 assert "lacks" not in str(cluster.status()["problems"])
-                return redundancy.jobs(cluster)[-1]["state"] == "done"
+                return redundancy.jobs(cluster, "drain-disk")[-1]["state"] == "done"
 
             until(is_done, seconds=WAIT_S, what=lambda: redundancy.jobs(cluster))
             assert disk not in disks(cluster)
