@@ -123,12 +123,12 @@ def restore_meta(cluster, key, disks, *options, check=True):
 def test_one_machine_loses_a_data_disk_and_then_its_system_disk(tmp_path, new_disk):
     disks = [new_disk() for _ in range(3)]
     with running(tmp_path, *OPTIONS, *as_options(disks)) as cluster:
+        wait_for_mirror(cluster, 2)  # until then, the status covers only the data disks
         assert (
             "can lose no machine, but any 1 disk,"
             in cfs("status", "--dir", cluster.state / "admin").stdout
         )
         with under_load(cluster, large_bytes=4 << 20) as load:
-            wait_for_mirror(cluster, 2)
             lose_disk(cluster, "storage1", disks[0])
             load.progress()
             assert "too few devices are left" in str(cluster.status()["problems"])
