@@ -17,7 +17,8 @@ import time
 from pathlib import Path
 
 from cfs.fs.gateway.fuse.attachment import device_of
-from cfs.fs.node.daemons import keeper_of
+from cfs.fs.node.daemons import all_daemons, keeper_of
+from cfs.fs.node.processes import alive, lingers
 from tests.contract import offers
 from tests.system.warm import Warm
 
@@ -205,10 +206,15 @@ class Cluster:
 
     def kill_all(self):
         """Send SIGKILL to every process of the cluster and wait for them to exit."""
+        nodes = set(self._processes()) - {daemon.pid for daemon in all_daemons()}
         for pid in self._processes():
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        until(lambda: not self._processes(), seconds=30, what=f"the processes of {self.state} exit")
+        until(  # a command line disappears before its process has released its files
+            lambda: not self._processes() and not any(alive(pid) or lingers(pid) for pid in nodes),
+            seconds=30,
+            what=f"the processes of {self.state} exit",
+        )
 
     def _processes(self):
         """Return the pids of the test cluster's processes, found by their command lines.

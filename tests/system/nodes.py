@@ -5,8 +5,8 @@ import random
 import re
 import signal
 import time
-from pathlib import Path
 
+from cfs.fs.node import processes
 from cfs.fs.root.cluster.health.status import TOTALS_AGE_S
 from tests.system.cluster import LENIENT, cfs, full, until
 
@@ -38,12 +38,9 @@ def stop(cluster, *names):
 
 
 def runs(cluster, name):
-    """Return whether a node's process is running."""
+    """Return whether a node's process is running, or is exiting and still holds its files."""
     pid = cluster.pid(name)
-    try:
-        return bool(pid) and b"cfs" in Path(f"/proc/{pid}/cmdline").read_bytes()
-    except OSError:
-        return False
+    return bool(pid) and (processes.running(cluster.state / name) == pid or processes.lingers(pid))
 
 
 def remount(cluster):

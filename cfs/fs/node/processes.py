@@ -23,6 +23,7 @@ from cfs.fs.gateway import supervisor
 PID_FILE = "run.pid"
 _ENDED = "ended"
 _POLL_S = 0.05
+_LAST_THREADS_S = 5.0
 
 
 class ProcessError(CfsError):
@@ -202,9 +203,27 @@ def stop(directory: Path, *, timeout_s: float) -> bool:
         deadline = time.monotonic() + wait_s
         while time.monotonic() < deadline:
             if running(directory) != pid:
+                _wait_for_last_threads(pid)
                 return True
             time.sleep(_POLL_S)
     raise ProcessError(f"process {pid} on {directory} does not exit; see 'ps {pid}'")
+
+
+def _wait_for_last_threads(pid: int) -> None:
+    deadline = time.monotonic() + _LAST_THREADS_S
+    while lingers(pid) and time.monotonic() < deadline:
+        time.sleep(_POLL_S)
+
+
+def lingers(pid: int) -> bool:
+    """Return whether a process has outlived its main thread.
+
+    Its files stay locked and its ports bound until the last thread has exited.
+    """
+    try:
+        return not alive(pid) and len(list(Path(f"/proc/{pid}/task").iterdir())) > 1
+    except OSError:
+        return False
 
 
 def start_time(pid: int) -> str | None:

@@ -1,3 +1,4 @@
+import fcntl
 import os
 import subprocess
 import sys
@@ -47,6 +48,38 @@ def test_an_unreadable_pid_file_falls_back_to_the_command_line(tmp_path, sleeper
     (tmp_path / processes.PID_FILE).write_text("")
     assert processes.running(tmp_path) == sleeper.pid
     assert processes.stop(tmp_path, timeout_s=5)
+
+
+LINGERER = """
+import ctypes, fcntl, signal, sys, threading
+held = open(sys.argv[1], "w")
+fcntl.flock(held, fcntl.LOCK_EX)
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+threading.Thread(target=lambda: sys.stdin.read() or ctypes.CDLL(None)._exit(0)).start()
+print(flush=True)
+signal.sigwait({signal.SIGTERM})
+ctypes.CDLL(None).pthread_exit(0)
+"""
+
+
+def test_a_stop_waits_until_the_last_thread_has_released_the_files(tmp_path, monkeypatch):
+    words = [sys.executable, "-c", LINGERER, tmp_path / "lock"]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        processes.claim(tmp_path, process.pid)
+        assert not processes.lingers(process.pid)
+        lingers = processes.lingers
+
+        def end_once_seen(pid):
+            if is_lingering := lingers(pid):
+                process.stdin.close()
+            return is_lingering
+
+        monkeypatch.setattr(processes, "lingers", end_once_seen)
+        monkeypatch.setattr(processes, "_LAST_THREADS_S", 60)
+        assert processes.stop(tmp_path, timeout_s=60)
+        with (tmp_path / "lock").open() as file:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
