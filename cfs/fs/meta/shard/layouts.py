@@ -40,7 +40,7 @@ def layouts(leader: ShardLeader, session: Session | None, request: Layouts) -> L
     replies: list[meta.LayoutReply] = []
     values: list[bytes | None] = []
     extents: tuple[meta.Extent, ...] = ()
-    end, modes = 0, Lease.READ if request.lease else Lease.NONE
+    end = 0
     for ino in request.inos:
         try:
             leader.check_readable(request.session, (ino,))
@@ -57,7 +57,8 @@ def layouts(leader: ShardLeader, session: Session | None, request: Layouts) -> L
         budget -= len(value or b"") + sum(len(n) + len(v) for n, v in (few or {}).items())
         if budget < 0:
             break
-        replies.append(_granted(leader, session, attr, extents, end, modes, few))
+        holder = session if request.lease else None
+        replies.append(_granted(leader, holder, attr, extents, end, Lease.READ, few))
         values.append(value)
     return LayoutsReply(layouts=tuple(replies), xattrs=tuple(values) if request.xattr else None)
 

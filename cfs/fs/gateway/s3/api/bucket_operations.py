@@ -28,7 +28,7 @@ from cfs.fs.gateway.s3.objects.listing import KEYS_MAX, ListedObject, Lister, Li
 from cfs.fs.gateway.s3.objects.settings import XATTR_BYTES_MAX, BucketConfiguration
 from cfs.fs.gateway.s3.objects.tree import GATEWAY
 from cfs.fs.gateway.s3.protocol.conditions import xml_date
-from cfs.fs.gateway.s3.protocol.documents import Content
+from cfs.fs.gateway.s3.protocol.documents import Content, Markup, escaped, serialised
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.payload import Payload
 from cfs.fs.gateway.s3.protocol.request import DOCUMENT_BYTES_MAX, S3Request, xml
@@ -226,7 +226,9 @@ class BucketOperations:
         contents: list[tuple[str, Content]] = []
         for entry in page.entries:
             more = await description(self.open, request, entry.key, entry.attr, entry.metadata)
-            contents.append(("Contents", _object(request, entry, encode, owner=owner) + more))
+            if owner:
+                more.insert(0, ("Owner", request.user_elements(entry.attr.uid)))
+            contents.append(("Contents", _object(entry, encode, more)))
         common = [("CommonPrefixes", [("Prefix", encode(prefix))]) for prefix in page.common]
         return [*contents, *common]
 
@@ -268,21 +270,17 @@ def _implied(request: S3Request) -> tuple[str, ...]:
     return tuple(action for action, requested in implied.items() if requested)
 
 
-def _object(
-    request: S3Request, entry: ListedObject, encode: Encode, *, owner: bool
-) -> list[tuple[str, Content]]:
-    attr, metadata = entry.attr, entry.metadata
-    elements: list[tuple[str, Content]] = [
-        ("Key", encode(entry.key)),
-        ("LastModified", xml_date(attr.mtime_ns, exact=metadata.imported)),
-        ("ETag", f'"{metadata.etag}"'),
-        ("Size", entry.size),
-        ("StorageClass", "STANDARD"),
-    ]
-    elements += [("ChecksumAlgorithm", name.upper()) for name in metadata.checksum]
-    if owner:
-        elements.append(("Owner", request.user_elements(attr.uid)))
-    return elements
+def _object(entry: ListedObject, encode: Encode, more: list[tuple[str, Content]]) -> Markup:
+    metadata = entry.metadata
+    text = (
+        f"<Key>{escaped(encode(entry.key))}</Key>"
+        f"<LastModified>{xml_date(entry.attr.mtime_ns, exact=metadata.imported)}</LastModified>"
+        f'<ETag>"{escaped(metadata.etag)}"</ETag>'
+        f"<Size>{entry.size}</Size><StorageClass>STANDARD</StorageClass>"
+    )
+    for name in metadata.checksum:
+        text += f"<ChecksumAlgorithm>{escaped(name.upper())}</ChecksumAlgorithm>"
+    return Markup(text + serialised(more) if more else text)
 
 
 def encoding_of(request: S3Request) -> Encode:

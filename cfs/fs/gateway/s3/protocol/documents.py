@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from dataclasses import dataclass
 from xml.etree import ElementTree as ET
 from xml.parsers import expat
 from xml.sax.saxutils import escape
@@ -25,7 +26,15 @@ _INVALID_CHARACTERS = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0
 _SPECIAL = re.compile("[^ -%'-;=?-~]")
 """Matches all but the printable ASCII characters that need no escaping."""
 
-Content = str | int | bool | Iterable["Element"]
+
+@dataclass(slots=True)
+class Markup:
+    """Content that is serialised already, which saves a listing most of its calls."""
+
+    text: str
+
+
+Content = str | int | bool | Markup | Iterable["Element"]
 """The content of an XML element: a scalar or a sequence of child elements."""
 Element = tuple[str, Content] | tuple[str, Content, str]
 """An XML element: its name, its content and, optionally, preformatted attributes."""
@@ -42,17 +51,29 @@ def error_document(elements: Iterable[Element]) -> bytes:
     return (HEADING + _element("Error", elements)).encode("utf-8")
 
 
+def escaped(text: str) -> str:
+    """Return text as it is written between XML tags."""
+    if not _SPECIAL.search(text):
+        return text
+    return escape(_INVALID_CHARACTERS.sub("\ufffd", text), {"\r": "&#13;"})
+
+
+def serialised(elements: Iterable[Element]) -> str:
+    """Serialise a sequence of XML elements."""
+    return "".join([_element(*element) for element in elements])
+
+
 def _element(name: str, content: Content, attributes: str = "") -> str:
-    if isinstance(content, str):
-        inside = content
-        if _SPECIAL.search(content):
-            inside = escape(_INVALID_CHARACTERS.sub("\ufffd", content), {"\r": "&#13;"})
+    if isinstance(content, Markup):
+        inside = content.text
+    elif isinstance(content, str):
+        inside = escaped(content)
     elif isinstance(content, bool):
         inside = "true" if content else "false"
     elif isinstance(content, int):
         inside = str(content)
     else:
-        inside = "".join([_element(*inner) for inner in content])
+        inside = serialised(content)
     return f"<{name}{attributes}>{inside}</{name}>"
 
 

@@ -2,11 +2,12 @@
 
 import itertools
 import random
+from xml.etree import ElementTree as ET
 
 import pytest
 
-from cfs.fs.gateway.s3.objects import order
-from tests.unit.fs.gateway.s3.served import BOTH_LAYOUTS
+from cfs.fs.gateway.s3.objects import metadata, order
+from tests.unit.fs.gateway.s3.served import BOTH_LAYOUTS, http_request
 from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
 
 pytestmark = BOTH_LAYOUTS
@@ -107,6 +108,18 @@ def test_a_directory_larger_than_a_window(s3, served, bucket, monkeypatch):
         listed += [entry["Key"] for entry in page["Contents"]]
         served.do(served.files.write_file, f"/{bucket}/0-{number}", b"")
     assert listed == sorted(names)
+
+
+def test_markup_in_a_key_or_a_stored_etag_stays_text(s3, served, bucket):
+    text = "a&amp;<b>]]>"
+    s3.put_object(Bucket=bucket, Key=text, Body=b"1")
+    attr = served.do(served.files.walk, f"/{bucket}/{text}")
+    stored = metadata.ObjectMetadata(version=attr.data_version, etag=text)
+    served.do(served.world.clients["gateway"].setxattr, attr.ino, metadata.XATTR, stored.encoded())
+    s3.put_bucket_acl(Bucket=bucket, ACL="public-read")
+    _, body, _ = http_request(f"{served.url}/{bucket}")
+    [entry] = ET.fromstring(body).iterfind("{*}Contents")
+    assert (entry.findtext("{*}Key"), entry.findtext("{*}ETag")) == (text, f'"{text}"')
 
 
 def test_invalid_and_empty_listing_requests(s3, filled):
