@@ -1,6 +1,7 @@
 """Tests that S3 listings are sorted and complete at any page size, despite changes."""
 
 import itertools
+import json
 import random
 from xml.etree import ElementTree as ET
 
@@ -116,7 +117,9 @@ def test_markup_in_a_key_or_a_stored_etag_stays_text(s3, served, bucket):
     attr = served.do(served.files.walk, f"/{bucket}/{text}")
     stored = metadata.ObjectMetadata(version=attr.data_version, etag=text)
     served.do(served.world.clients["gateway"].setxattr, attr.ino, metadata.XATTR, stored.encoded())
-    s3.put_bucket_acl(Bucket=bucket, ACL="public-read")
+    rule = {"Effect": "Allow", "Principal": "*", "Action": "s3:ListBucket"}
+    policy = {"Statement": [rule | {"Resource": f"arn:aws:s3:::{bucket}"}]}
+    s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps(policy))
     _, body, _ = http_request(f"{served.url}/{bucket}")
     [entry] = ET.fromstring(body).iterfind("{*}Contents")
     assert (entry.findtext("{*}Key"), entry.findtext("{*}ETag")) == (text, f'"{text}"')
