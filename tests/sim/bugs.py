@@ -180,7 +180,7 @@ def acknowledged_before_saved() -> None:
     original = meta_group.Group._defer
 
     def defer(self: Any, number: int, effect: Any) -> None:
-        if type(effect) is raft.Send:
+        if type(effect) is raft.Send and type(effect.message) is raft.AppendReply:
             self._host.outbox.add(effect.message)
         else:
             original(self, number, effect)
