@@ -203,7 +203,7 @@ async def _directory_in_each_shard(mount: Mount) -> list[int]:
 
 
 async def a_name_is_removed_during_its_rename(scene: Scene) -> None:
-    """Only one of the two may succeed."""
+    """Only one of the two may succeed: the removal if the coordinator loses its leadership."""
     mount, rival = await scene.mount(delegate=False), await scene.mount(delegate=False)
     source, target = await _directory_in_each_shard(mount)
     await mount.mknod(source, b"file", FILE)
@@ -215,7 +215,8 @@ async def a_name_is_removed_during_its_rename(scene: Scene) -> None:
             unlink = scene.begin(client.session.mutate(0, op, deadline=client.deadline()))
         await trio.sleep(SETTLE_S)
         assert unlink.result is None, "a locked name is removed"
-    assert (await rename.outcome(), await unlink.outcome()) == ("ok", "ENOENT")
+    outcomes = await rename.outcome(), await unlink.outcome()
+    assert set(outcomes) == {"ok", "ENOENT"}, f"the rename and the removal give {outcomes}"
 
 
 async def a_directory_is_moved_into_itself(scene: Scene) -> None:
