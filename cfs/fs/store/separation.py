@@ -121,16 +121,17 @@ def device_of(committer: Committer) -> str:
     return committer.disk.drive or measured.device
 
 
-def binding(disks: Iterable[Committer], count: int) -> set[str]:
+def binding(disks: Iterable[Committer], count: int, span: int) -> set[str]:
     """Return the devices whose free space is usable only if they get a part of every segment.
 
-    A segment has `count` fragments on the node.
+    A segment has `count` fragments of `span` bytes on the node. Only whole ones fit on a disk.
     """
     if count < 2:
         return set()
     free: Counter[str] = Counter()
     for committer in disks:
-        free[device_of(committer)] += 0 if committer.draining else max(0, committer.disk.space()[1])
+        room = 0 if committer.draining else max(0, committer.disk.space()[1])
+        free[device_of(committer)] += room // span
     writable = stacking.spread(free.values(), count)
     return {device for device, space in free.items() if space >= writable}
 

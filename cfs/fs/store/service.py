@@ -646,7 +646,7 @@ class StorageService:
                 return committer
         stack = self._stack(segment)
         barred = stack.barred(put.index, put.data, places) if places else set()
-        first = binding(disks, len(stack.positions))
+        first = binding(disks, len(stack.positions), span)
         beside = devices_of(committer for committer, _ in places)
         best: Committer | None = None
         best_score = True, True, True, math.inf
