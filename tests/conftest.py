@@ -11,10 +11,13 @@ import fcntl
 import gc
 import os
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from hypothesis import settings
 
+from cfs.fs.kv import lmdb_store
+from cfs.fs.meta.mirror import copies
 from cfs.fs.node import discovery
 from cfs.fs.node.process import GC_THRESHOLDS
 from tests import idle_clock, old_levels, work_queue
@@ -59,6 +62,7 @@ def pytest_xdist_make_scheduler(config, log):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item):
+    old_levels.RECORD.clear()
     if hasattr(item.config, "workerinput"):
         work_queue.set_priority(item.nodeid)
 
@@ -67,7 +71,12 @@ def pytest_runtest_setup(item):
 def pytest_runtest_protocol(item):
     if not item.nodeid.startswith(IN_PROCESS_TESTS):
         return (yield)
-    with idle_clock.as_default():
+    with (
+        idle_clock.as_default(),
+        # These waits for a thread or a process are on the real clock.
+        mock.patch.multiple(copies, STALL_S=idle_clock.HANG_S, LAST_STALL_S=2 * idle_clock.HANG_S),
+        mock.patch.object(lmdb_store, "STARTUP_WAIT_S", idle_clock.HANG_S),
+    ):
         return (yield)
 
 

@@ -105,15 +105,17 @@ def install() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
+    of_fixtures = RECORD.complaint()
     RECORD.clear()
     yield
-    if not _names_its_level(item) and (complaint := RECORD.complaint()):
+    if not _names_its_level(item) and (complaint := RECORD.complaint() or of_fixtures):
         pytest.fail(complaint, pytrace=False)
 
 
 def _names_its_level(item: pytest.Item) -> bool:
     parameters = item.callspec.params if hasattr(item, "callspec") else {}
-    return "level" in parameters or item.get_closest_marker("old_level") is not None
+    is_parameter = "level" in parameters and not isinstance(parameters["level"], str)
+    return is_parameter or item.get_closest_marker("old_level") is not None
 
 
 def _is_level_check(frame: FrameType) -> bool:

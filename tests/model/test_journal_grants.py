@@ -170,6 +170,13 @@ def test_no_acknowledged_record_is_lost():
     assert trio.run(explore) is None
 
 
+@pytest.mark.acceptance
+@pytest.mark.parametrize("step", ["sweep", "renew"])
+def test_a_rare_step_loses_no_acknowledged_record(monkeypatch, step):
+    monkeypatch.setitem(BOUNDS, step, 1)
+    assert trio.run(explore) is None
+
+
 def tail_not_reclaimed():
     def reclaim(self):
         if self._borrower is not None:

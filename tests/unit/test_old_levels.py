@@ -53,6 +53,16 @@ def test_a_world_that_has_fallen_behind_is_noticed(request):
     assert not verdict(request.node, lambda: run(write_file, seeds=1))
 
 
+def test_a_fixture_that_has_fallen_behind_is_noticed(request):
+    note_event(1)()
+    assert verdict(request.node, note_event(levels.newest()))
+
+
+@pytest.mark.parametrize("level", ["debug"])
+def test_another_kind_of_level_is_no_excuse(request, level):
+    assert verdict(request.node, note_event(1))
+
+
 def test_a_feature_with_a_constant_of_its_own_is_noticed(request):
     async def scenario(world):
         files = await world.client("a")

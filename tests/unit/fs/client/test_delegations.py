@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import math
 import os
 import random
@@ -785,3 +786,22 @@ def test_an_open_directory_keeps_its_size_and_time_while_it_is_delegated() -> No
         assert (attr.size, attr.mtime_ns) == (1, created.mtime_ns)
 
     run(scenario)
+
+
+def test_a_link_beyond_the_limit_is_refused_before_it_is_queued(monkeypatch) -> None:
+    monkeypatch.setattr("cfs.fs.client.leases.local_changes.NLINK_MAX", 3)
+
+    async def scenario(world: World) -> None:
+        files = await world.client("a")
+        await files.getattr(ROOT_INO)
+        directory = (await files.mkdir(ROOT_INO, b"d", 0o755)).ino
+        file = (await files.mknod(directory, b"1", 0o644)).ino
+        for name in (b"2", b"3"):
+            await files.link(file, directory, name)
+        with pytest.raises(FsError) as refusal:
+            await files.link(file, directory, b"4")
+        assert refusal.value.errno == errno.EMLINK
+        await files.unlink(directory, b"2")
+        assert (await files.link(file, directory, b"4")).nlink == 3
+
+    run(scenario, seeds=1)

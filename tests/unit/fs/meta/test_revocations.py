@@ -15,6 +15,7 @@ from cfs.fs.meta.leases.revocations import Revocations
 
 SESSION, INO = 7, 9
 TERM_S, GRACE_S = TERM_MS / 1000, 45.0
+LEVELS = [levels.STALLS - 1, levels.STALLS, levels.newest()]
 
 
 class Leader:
@@ -40,7 +41,7 @@ class Leader:
         await trio.sleep(1)
 
 
-def run(test, level=levels.WRITE_GRACE):
+def run(test, level=LEVELS[-1]):
     async def main():
         with trio.fail_after(600):
             await test(Leader(level))
@@ -48,12 +49,12 @@ def run(test, level=levels.WRITE_GRACE):
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-@pytest.mark.parametrize("level", [levels.STALLS - 1, levels.STALLS])
+@pytest.mark.parametrize("level", LEVELS)
 def test_leases_are_revoked_only_after_the_client_has_stopped_trusting_them(level):
     async def test(leader):
         leader.table.begin_recall(SESSION, INO)
         await leader.revocations.revoke(SESSION, (INO, INO + 1))
-        [(proposed_at, command)] = leader.log
+        [(proposed_at, *_, command)] = leader.log
         assert proposed_at > TERM_S
         assert level < levels.STALLS or command.inos == (INO,)
 
@@ -65,7 +66,7 @@ async def start(nursery, function, *arguments):
     await trio.testing.wait_all_tasks_blocked()
 
 
-@pytest.mark.parametrize("level", [levels.STALLS - 1, levels.STALLS])
+@pytest.mark.parametrize("level", LEVELS)
 def test_a_session_is_not_served_and_keeps_its_leases_until_its_revocation_is_applied(level):
     async def test(leader):
         table, revocations = leader.table, leader.revocations
