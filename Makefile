@@ -84,7 +84,7 @@ test-packages:
 	@sh packaging/packages.sh check
 	@sh packaging/packages.sh test
 
-.PHONY: acceptance-tools rotation
+.PHONY: acceptance-tools rotation-tools rotation
 acceptance-tools: release-tools seaweedfs minio firefox sso suites old-glibc actionlint $(VENV)/clients/.installed
 	@sh packaging/packages.sh test
 	@sh packaging/packages.sh guests
@@ -95,10 +95,13 @@ acceptance: acceptance-tools
 	$(BIN)/python -m tools.acceptance.gate $(PARTS)
 
 # Full sizes, fresh seeds and slow environments, least recently run first: make rotation MINUTES=120
-rotation: acceptance-tools
+# MINUTES=0 only prints the results, and installs nothing.
+rotation: $(if $(filter 0,$(MINUTES)),,rotation-tools)
+	$(BIN)/python -m tools.acceptance.rotation --minutes $(MINUTES) $(PARTS)
+
+rotation-tools: acceptance-tools
 	@$(if $(filter kubernetes,$(or $(PARTS),kubernetes)),sh tests/kubernetes/install.sh)
 	@$(if $(filter providers,$(or $(PARTS),providers)),sh tests/kubernetes/install.sh api && $(MAKE) --silent keycloak)
-	$(BIN)/python -m tools.acceptance.rotation --minutes $(MINUTES) $(PARTS)
 
 # The systemd units, fstab and upgrades under real systemd, in containers: see tests/README.md.
 guests: setup

@@ -10,7 +10,6 @@ import os
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from fnmatch import fnmatchcase
 from pathlib import Path
 
@@ -19,6 +18,7 @@ import pytest
 
 from tools.acceptance import parts, runner, tree
 from tools.acceptance.record import Attempt, Record
+from tools.acceptance.stopping import Stopping
 
 SKIPS = Path("tests/acceptance-skips.txt")
 
@@ -26,7 +26,9 @@ SKIPS = Path("tests/acceptance-skips.txt")
 def pytest_configure(config: pytest.Config) -> None:
     if not hasattr(config, "workerinput"):
         run = msgspec.json.decode(os.environ[runner.VARIABLE], type=runner.Run)
-        config.pluginmanager.register(Recorder(config.invocation_params.dir, run))
+        stopping = Stopping()
+        config.pluginmanager.register(stopping)
+        config.pluginmanager.register(Recorder(config.invocation_params.dir, run, stopping))
 
 
 @dataclass
@@ -45,8 +47,8 @@ class _Progress:
 class Recorder:
     """Turns the reports of a pytest session into attempts."""
 
-    def __init__(self, top: Path, run: runner.Run) -> None:
-        self._top, self._tree = top, run.tree
+    def __init__(self, top: Path, run: runner.Run, stopping: Stopping) -> None:
+        self._top, self._tree, self._stopping = top, run.tree, stopping
         self._record = Record(top, Path(run.record))
         self._targets = {parts.selection(target)[0]: target for target in run.targets}
         self._progress = {target: _Progress() for target in run.targets}
@@ -84,6 +86,12 @@ class Recorder:
             if not progress.waiting:
                 self._end(target)
 
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_sessionfinish(self) -> None:
+        for target, progress in self._progress.items():
+            if self._stopping.is_requested and progress.started and progress.waiting:
+                self._end(target)
+
     def _target(self, nodeid: str) -> str | None:
         path = Path(nodeid.partition("::")[0])
         return next(filter(None, (self._targets.get(str(p)) for p in (path, *path.parents))), None)
@@ -112,7 +120,7 @@ class Recorder:
 
     def _begin(self, target: str) -> None:
         progress = self._progress[target]
-        progress.started, progress.began_s = datetime.now(UTC).isoformat(), time.monotonic()
+        progress.started, progress.began_s = self._record.now(target), time.monotonic()
         failed = (f"{target}: the run did not end",)
         self._record.append(
             Attempt(target=target, tree=self._tree, started=progress.started, failed=failed)
@@ -131,6 +139,7 @@ class Recorder:
                 passed=progress.passed,
                 failed=tuple(dict.fromkeys(progress.failed)),
                 gaps=tuple(progress.gaps),
+                stopped=bool(progress.waiting),
             )
         )
         if not is_unchanged:

@@ -1,6 +1,7 @@
-"""Identifies the tested code: all committed files, except for Markdown and the records of results.
+"""Identifies the tested code: all committed files, except for the records of results.
 
-A correction of the manual, a reworded commit or the commit of a record thus keeps all results.
+A reworded commit or the commit of a record thus keeps all results. The manual counts, because tests
+run its commands and the packages ship it.
 """
 
 from __future__ import annotations
@@ -43,4 +44,4 @@ def is_unchanged(top: Path, tree_id: str) -> bool:
 
 
 def _is_tested(path: str) -> bool:
-    return bool(path) and not path.endswith(".md") and Path(path) not in (RECORD, ROTATION_RECORD)
+    return bool(path) and Path(path) not in (RECORD, ROTATION_RECORD)

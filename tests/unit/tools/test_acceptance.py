@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tools.acceptance import gate, parts, rotation, tree
+from tools.acceptance import gate, parts, rotation, runner, tree
 from tools.acceptance.parts import BY_LEVEL, selection
 from tools.acceptance.record import Attempt, Record
 from tools.acceptance.recorder import SKIPS
@@ -63,6 +63,26 @@ def test_second():
             os._exit(0)
         time.sleep(0.05)
 """
+FINE = "def test_fine(): pass"
+WITH_CLUSTER = """
+import os
+import pathlib
+import signal
+import time
+
+import pytest
+
+def end_the_time():
+    pathlib.Path("runs").write_text("up")
+    while not os.path.exists("repaired"):
+        time.sleep(0.01)
+
+@pytest.fixture(scope="module", autouse=True)
+def cluster():
+    yield
+    time.sleep(0.3)
+    pathlib.Path("runs").write_text("down")
+"""
 A, Z = "tests/system/test_a.py", "tests/system/test_z.py"
 
 
@@ -75,7 +95,14 @@ class Checkout:
         git("init", "-q", repository=top)
         ignored = "runs\nrepaired\n__pycache__\n.pytest_cache\n"
         skips = f"# Rare hardware.\n{A}::*: needs a tape drive\n"
-        self.commit({A: STEADY, Z: REPAIRED, ".gitignore": ignored, SKIPS: skips})
+        settings = "[pytest]\naddopts = --disable-plugin-autoload -p xdist.plugin\n"
+        self.commit(
+            {A: STEADY, Z: REPAIRED, ".gitignore": ignored, SKIPS: skips, "pytest.ini": settings}
+        )
+
+    def remember(self, target, day, **fields):
+        attempt = Attempt(target=target, tree="", started=f"{day}T00:00:00+00:00", **fields)
+        Record(self.top, tree.ROTATION_RECORD).append(attempt)
 
     def commit(self, files):
         for path, text in files.items():
@@ -102,10 +129,28 @@ class Checkout:
 @pytest.fixture
 def checkout(tmp_path, monkeypatch, capsys):
     monkeypatch.delenv("CFS_TEST_RESULTS", raising=False)
-    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    monkeypatch.setenv("PYTEST_PLUGINS", "xdist.plugin")
     monkeypatch.setenv("PYTEST_XDIST_AUTO_NUM_WORKERS", "1")
     return Checkout(tmp_path, capsys)
+
+
+@pytest.fixture
+def event_clock(checkout, monkeypatch):
+    """End the rotation's time when a test calls `end_the_time`, whatever the machine's speed."""
+    ends, runs = runner._ends, checkout.top / "runs"
+    monkeypatch.setattr(runner, "STOP_ROUND_S", 0.1)
+    monkeypatch.setattr(runner, "STOP_ROUNDS", 3000)
+
+    def ends_before_event(process, limit_s):
+        if limit_s == runner.STOP_ROUND_S:
+            (checkout.top / "repaired").touch()
+            return ends(process, limit_s)
+        assert 3000 < limit_s <= 3600
+        for _ in range(6000):
+            if runs.exists() or ends(process, 0.05):
+                break
+        return not runs.exists()
+
+    monkeypatch.setattr(runner, "_ends", ends_before_event)
 
 
 def test_every_module_is_in_exactly_one_part_of_the_rotation():
@@ -139,17 +184,17 @@ def test_the_targets_of_the_feature_levels_select_every_test_once(monkeypatch):
     assert set(collected(f"{BY_LEVEL}[8]")) == {name for name in names if name.endswith("[8]")}
 
 
-def test_the_tree_is_everything_but_markdown_and_the_records(checkout):
+def test_the_tree_is_everything_but_the_records(checkout):
     first = tree.clean_id(checkout.top)
-    checkout.commit({"README.md": "text", tree.RECORD: "", tree.ROTATION_RECORD: ""})
-    (checkout.top / "draft.md").touch()
+    checkout.commit({tree.RECORD: "", tree.ROTATION_RECORD: ""})
     assert tree.clean_id(checkout.top) == first
-    for path in "new.py", A:
+    for path in "README.md", "new.py", A:
         (checkout.top / path).write_text("")
         with pytest.raises(BuildError, match=f"{path} has changes"):
             tree.clean_id(checkout.top)
         checkout.commit({})
         assert tree.clean_id(checkout.top) != first
+        first = tree.clean_id(checkout.top)
 
 
 @pytest.mark.slow
@@ -166,7 +211,7 @@ def test_a_second_run_repeats_only_the_failures_and_still_shows_them(checkout):
         f"  failed: {Z}::test_repaired",
     ]
     (checkout.top / "repaired").touch()
-    checkout.commit({"README.md": "corrected"})
+    checkout.commit({})  # the record
     passed = [
         "system-2: passed; 1 passed, 0 failed, 0 skipped",
         f"  failed earlier: {Z}::test_repaired",
@@ -258,6 +303,178 @@ def test_the_rotation_takes_failures_and_then_the_oldest_results_that_fit(checko
         "old.py",
         "recent.py",
     ]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("conftest", "code"),
+    [
+        ("import a_missing_module", 4),
+        ("import os; os._exit(0)", 0),
+        ("def pytest_sessionfinish(): raise RuntimeError", 1),
+    ],
+)
+def test_an_abnormal_end_of_pytest_fails_despite_an_earlier_pass(checkout, conftest, code):
+    checkout.remember(A, "2999-01-01", passed=1)  # on a machine with a wrong clock
+    checkout.commit({A: FINE, "tests/conftest.py": conftest})
+    lines = checkout.rotate(60, "system-1")
+    assert lines[1] == f"  failed: {A}: pytest ended abnormally, with exit code {code}"
+    assert "1 of 1 modules failed" in lines[-1]
+
+
+@pytest.mark.slow
+def test_the_gate_fails_if_pytest_crashes_after_the_last_test(checkout):
+    checkout.commit({"conftest.py": "def pytest_unconfigure(): raise RuntimeError"})
+    checkout.run("system-1")
+    assert "1 of 1 modules have not passed" in checkout.run("--report", "system-1")[-1]
+
+
+@pytest.mark.slow
+def test_variables_that_could_weaken_the_tests_are_cleared(checkout, monkeypatch):
+    weakening = "PYTHONOPTIMIZE", "PYTEST_ADDOPTS", "CFS_INDEX_SEEDS", "CFS_A_FUTURE_SIZE"
+    for name in *weakening, "CFS_CTHON04":
+        monkeypatch.setenv(name, "1")
+    checkout.commit({A: "import os\ndef test_a(): open('runs', 'w').write(' '.join(os.environ))"})
+    checkout.rotate(60, "system-1")
+    names = set((checkout.top / "runs").read_text().split())
+    assert "CFS_CTHON04" in names
+    assert names.isdisjoint(weakening)
+
+
+def test_a_module_that_is_longer_than_the_run_is_overdue_in_its_turn(checkout, monkeypatch):
+    def passes(_top, run, *_, **__):
+        day = f"2026-03-{len(started) + 1:02}"
+        started.extend(run.targets)
+        checkout.remember(started[-1], day, seconds=8739 if run.targets == [A] else 60, passed=1)
+
+    started = []
+    monkeypatch.setattr(runner, "attempt", passes)
+    checkout.remember(Z, "2026-01-01", seconds=60, passed=1)
+    checkout.remember(A, "2026-02-01", seconds=8739, passed=1)
+    with monkeypatch.context() as patch:  # the time ends before its turn
+        patch.setattr(rotation, "_rotate", lambda *_: None)
+        assert len(checkout.rotate(120)) == 2
+    *summary, error = checkout.rotate(120)
+    assert summary[:2] == ["system-1: incomplete; 1 passed, 0 failed, 0 skipped", f"  overdue: {A}"]
+    assert started == [Z]
+    assert len(checkout.rotate(0)) == 2
+    assert len(checkout.rotate(error.rpartition("MINUTES=")[2])) == 2
+    assert started == [Z, A, Z]
+
+
+@pytest.mark.parametrize(
+    "fields", [{"seconds": 3590, "stopped": True}, {"seconds": 9000, "failed": ("a test",)}]
+)
+def test_a_long_attempt_without_a_pass_does_not_use_up_the_next_run(checkout, monkeypatch, fields):
+    checkout.remember(A, "2026-01-01", **fields)
+    started = []
+    monkeypatch.setattr(runner, "attempt", lambda _, run, *__, **___: started.extend(run.targets))
+    assert f"are overdue and too long for this run, such as {A}" in checkout.rotate(60)[-1]
+    assert started == [Z]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("event_clock")
+@pytest.mark.parametrize(
+    "test",
+    [
+        "def test_hangs(): end_the_time(); time.sleep(600)",
+        "def setup_function(): end_the_time(); time.sleep(600)\ndef test_a(): pass",
+        "def teardown_function(): end_the_time()\ndef test_a(): pass\ndef test_b(): assert 0",
+        "def test_wraps():\n try: end_the_time(); time.sleep(600)\n finally: raise OSError",
+        "def test_waits():\n try: end_the_time(); time.sleep(600)\n finally: time.sleep(600)",
+    ],
+)
+def test_the_end_of_the_time_stops_a_module_with_its_teardown_and_is_no_failure(checkout, test):
+    checkout.commit({A: WITH_CLUSTER + test})
+    assert checkout.rotate(60, "system-1") == [
+        "system-1: incomplete",
+        f"  out of time: {A}",
+        "system-2: not run",
+    ]
+    assert (checkout.top / "runs").read_text() == "down"
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("event_clock")
+def test_the_end_of_the_time_hides_no_failure(checkout):
+    tests = "def test_a(): assert False\ndef test_b(): end_the_time(); time.sleep(600)"
+    checkout.commit({A: WITH_CLUSTER + tests})
+    checkout.rotate(60, "system-1")
+    checkout.remember(A, "2999-01-01", stopped=True)
+    lines = checkout.rotate(0)
+    assert lines[1] == f"  failed: {A}::test_a"
+    assert "1 of 2 modules failed" in lines[-1]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("event_clock")
+def test_a_teardown_that_hangs_is_killed_and_reported(checkout, monkeypatch):
+    monkeypatch.setattr(runner, "STOP_ROUNDS", 2)
+    tests = "def teardown_function(): end_the_time(); time.sleep(600)\ndef test_a(): pass"
+    checkout.commit({A: WITH_CLUSTER + tests})
+    assert "pytest did not stop and was killed" in checkout.rotate(60, "system-1")[-1]
+
+
+@pytest.mark.acceptance
+@pytest.mark.parametrize(
+    ("tool", "options", "teardown_s"),
+    [("rotation", ["--minutes", "60"], 1), ("gate", [], 7)],  # xdist waits for 5 s
+)
+def test_ctrl_c_lets_the_teardown_finish(checkout, tool, options, teardown_s):
+    module = WITH_CLUSTER.replace("sleep(0.3)", f"sleep({teardown_s})")
+    checkout.commit({A: module + "def test_a(): os.killpg(0, signal.SIGINT); time.sleep(600)"})
+    program = (
+        "import pathlib, signal; signal.signal(signal.SIGINT, signal.default_int_handler);"
+        f"from tools.acceptance import {tool};"
+        f"{tool}.main({[*options, 'system-1']}, pathlib.Path('{checkout.top}'))"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", program],
+        cwd=TOP,
+        start_new_session=True,
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
+    )
+    assert "the run was interrupted" in done.stderr
+    assert (checkout.top / "runs").read_text() == "down"
+
+
+def test_a_record_that_is_cut_anywhere_can_be_continued(tmp_path):
+    path = tmp_path / tree.RECORD.name
+    first, second, third = (Attempt(target="é", tree="t", started=f"2026-01-0{n}") for n in "123")
+    for attempt in first, second:
+        Record(tmp_path, path.name).append(attempt)
+    whole = path.read_bytes()
+    for size in range(len(whole) + 1):
+        path.write_bytes(whole[:size])
+        Record(tmp_path, path.name).append(third)
+        kept = [first, second][: whole[:size].count(b"}")]
+        assert Record(tmp_path, path.name).attempts("é") == [*kept, third]
+    path.write_bytes(whole[1:])
+    with pytest.raises(BuildError, match=":1 is damaged"):
+        Record(tmp_path, path.name)
+
+
+def test_an_older_pass_in_a_later_line_hides_no_failure(checkout):
+    checkout.remember(A, "2026-01-03", failed=("a test",))
+    checkout.remember(A, "2026-01-01", passed=1)
+    assert "1 of 2 modules failed" in checkout.rotate(0)[-1]
+
+
+def test_printing_the_results_of_the_rotation_installs_nothing():
+    def steps(*words):
+        command = ["make", "--dry-run", "--no-print-directory", "rotation", "PARTS=", *words]
+        return subprocess.check_output(command, cwd=TOP, text=True).strip().splitlines()
+
+    assert steps("--always-make", "MINUTES=0") == [
+        ".venv/bin/python -m tools.acceptance.rotation --minutes 0"
+    ]
+    assert "sh tests/kubernetes/install.sh" in steps(
+        "--assume-old=acceptance-tools", "MAKE=true", "MINUTES=10"
+    )
 
 
 def test_concurrent_attempts_and_pauses_do_not_add_to_the_time(tmp_path):
