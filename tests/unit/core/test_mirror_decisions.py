@@ -161,6 +161,13 @@ def test_a_hold_keeps_the_copies_of_earlier_runs(stage, wanted, is_of_this_run):
     assert Delete(OLD_COPY.path) in stage.observe(is_held=False)
 
 
+def test_without_a_mirror_only_a_held_copy_that_is_marked_current_is_outdated(stage):
+    current = OLD_COPY._replace(path="b0", is_marked_current=True)
+    stored = OLD_COPY, current, current._replace(path="c0", is_of_this_run=True)
+    effects = stage.observe(stored=stored, live=(), wanted=0, is_held=True)
+    assert effects == [Delete("c0"), Outdate("b0")]
+
+
 def test_a_damaged_or_incomplete_copy_replaces_nothing(stage):
     unusable = tuple(each._replace(is_usable=False) for each in stage.now["disks"])
     stage.observe(stored=(OLD_COPY,), disks=unusable)
@@ -210,6 +217,14 @@ def test_a_damaged_source_is_repaired_from_a_sound_copy_with_pauses(stage):
     assert stage.observe(live=(live("b1", size=2 * SLACK_BYTES + 1),)) == [
         Stop("b1", is_newer=False)
     ]
+
+
+@pytest.mark.parametrize("is_stale", [False, True])
+def test_an_outgrown_damaged_copy_stops_the_node_only_if_it_can_be_restored(stage, is_stale):
+    stage.step(SourceChecked(is_intact=False))
+    stage.step(Checked("a1", is_intact=False, is_stale=is_stale))
+    assert stage.observe(live=(live("a1", size=2 * SLACK_BYTES + 1), live("b1"))) == [Repair("b1")]
+    assert stage.observe() == [Stop("a1", is_newer=False)] * is_stale
 
 
 def test_a_damaged_source_without_a_copy_is_tried_again_unless_no_mirror_is_wanted(stage):

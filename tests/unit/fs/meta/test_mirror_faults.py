@@ -300,6 +300,17 @@ def test_a_new_master_key_opens_the_copies_before_they_are_renewed():
     assert names.isdisjoint(files_of(machine))
 
 
+def test_the_header_of_a_copy_is_rewritten_only_once_for_a_new_master_key():
+    machine = mirrored()
+    files = files_of(machine)
+    machine.replace_key()
+    headers = [{name: data[:HEADER_BYTES] for name, data in files.items()}]
+    for _ in range(2):
+        machine.mirror.tend(machine.need)
+        headers.append({name: files_of(machine)[name][:HEADER_BYTES] for name in files})
+    assert headers[0] != headers[1] == headers[2]
+
+
 def test_a_mirror_that_is_not_wanted_goes_even_from_a_disk_that_was_away():
     machine = mirrored()
     mount(machine, "a", is_mounted=False)
@@ -1090,6 +1101,15 @@ def test_a_copy_is_discarded_from_a_disk_that_is_too_full_for_its_note(monkeypat
     for each in (name, "1-0.moved"):
         discard(disk, each)
         assert disk.names() == ["1-0.moved"]
+
+
+def test_a_copy_is_not_discarded_if_its_note_fails_for_another_reason(monkeypatch):
+    disk = mirrored().disks["a"]
+    (name,) = disk.names()
+    monkeypatch.setattr(disk, "open", Mock(side_effect=OSError(errno.EIO, "bad sector")))
+    with pytest.raises(OSError, match="bad sector"):
+        discard(disk, name)
+    assert disk.names() == [name]
 
 
 def test_a_rebuilt_node_keeps_its_copies_until_it_has_caught_up():

@@ -2,12 +2,15 @@
 
 import errno
 import shutil
+import subprocess
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from cfs.core.errors import Corrupt
 from cfs.fs.store.index_files import IndexFiles
+from tests.power_failure import Ext4, needs_loop
 
 DISK_ID = bytes(16)
 
@@ -49,6 +52,27 @@ def test_a_converted_index_opens_before_the_feature_level_is_known(own):
     put(files.create_successor(), b"converted")
     files.remove_lmdb()
     assert keys_of(IndexFiles(own).open_fragments(False)) == [b"converted"]
+
+
+@needs_loop
+def test_an_index_on_a_read_only_disk_is_read_with_its_log_or_without_one(tmp_path):
+    with Ext4(tmp_path) as disk:
+        files = IndexFiles(disk.path / "closed")
+        files.allows_sqlite = True
+        with closing(files.open_fragments(False)) as store:
+            store.write([(b"fragment", b"")], sync=True)
+            shutil.copytree(disk.path / "closed", disk.path / "killed")
+        assert (disk.path / "killed/fragments.db-wal").stat().st_size
+        shutil.copytree(disk.path / "closed", disk.path / "no log")
+        (disk.path / "no log/fragments.db-wal").unlink(missing_ok=True)
+        (disk.path / "empty").mkdir()
+        for name in ("fragments.db", "fragments.db-wal"):
+            (disk.path / "empty" / name).touch()
+        subprocess.run(["mount", "-o", "remount,ro", disk.path], check=True)
+        for name in ("closed", "killed", "no log"):
+            assert keys_of(IndexFiles(disk.path / name).open_fragments(False)) == [b"fragment"]
+        with pytest.raises(Corrupt):
+            keys_of(IndexFiles(disk.path / "empty").open_fragments(False))
 
 
 def test_emptying_one_store_leaves_all_other_files(own):
