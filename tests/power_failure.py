@@ -63,7 +63,7 @@ def outcomes(top, action, read, *, synced_elsewhere=DATABASES):
 
 
 class _Model:
-    """The current and the durable state of each inode: bytes, or a directory's inodes by name."""
+    """The current and the durable state of each inode: bytes, a link's path, or inodes by name."""
 
     def __init__(self, top, synced_elsewhere, stack):
         self._top, self._synced_elsewhere, self._stack = top, synced_elsewhere, stack
@@ -93,11 +93,13 @@ class _Model:
         status = path.lstat()
         inode, is_directory = status.st_ino, stat.S_ISDIR(status.st_mode)
         if inode not in self._modes:  # an open inode's number is not reused
-            self._stack.callback(os.close, os.open(path, os.O_PATH))
+            self._stack.callback(os.close, os.open(path, os.O_PATH | os.O_NOFOLLOW))
             self._durable[inode] = {} if is_directory else b""
         self._modes[inode] = stat.S_IMODE(status.st_mode)
         if is_directory:
             self._now[inode] = {child.name: self._scan(child) for child in path.iterdir()}
+        elif stat.S_ISLNK(status.st_mode):  # its target is as durable as its name
+            self._now[inode] = self._durable[inode] = path.readlink()
         else:
             self._now[inode] = path.read_bytes()
             if path.name.endswith(self._synced_elsewhere):
@@ -123,6 +125,9 @@ class _Model:
 
 def _read_copy(tree, read, beside):
     def create(path, mode, held):
+        if isinstance(held, Path):
+            path.symlink_to(held)
+            return
         if isinstance(held, bytes):
             path.write_bytes(held)
         else:

@@ -4,6 +4,7 @@ docs/design/deletion.md lists all deleters with their tests.
 """
 
 import os
+from contextlib import closing, nullcontext
 from types import SimpleNamespace
 from unittest import mock
 
@@ -15,14 +16,18 @@ from cfs.cli.commands import key, rebuild_meta
 from cfs.core.api.cluster import Profile, Role
 from cfs.core.api.snapshots import LOCAL
 from cfs.core.errors import Refused, Unavailable
-from cfs.core.ids import ROOT_INO
+from cfs.core.ids import ROOT_GROUP, ROOT_INO
 from cfs.core.levels import newest
-from cfs.core.raft.message import Config
+from cfs.core.raft.message import Config, EntryKind, LogEntry, SnapshotMeta
+from cfs.fs.disk.real import RealDirectory
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.membership.join import join
 from cfs.fs.membership.process_directory import ProcessDirectory
+from cfs.fs.meta.log.wal import Wal
+from cfs.fs.meta.log.wal_format import Kind, Record
 from cfs.fs.meta.shard.packer import Packer
 from cfs.fs.node import shard_supervisor
+from cfs.fs.node.processes import PID_FILE, start_time
 from cfs.fs.recovery import format as backup_format
 from cfs.fs.recovery import restore
 from cfs.fs.recovery.directory import Directory
@@ -205,6 +210,35 @@ def test_an_abort_removes_only_a_restore_that_is_known_to_be_on_hold(tmp_path, m
     assert contents(tmp_path) == before
     (tmp_path / missing).write_bytes(evidence)
     assert restore.abort(tmp_path, accept_loss=True)
+
+
+def test_an_abort_leaves_unmarked_metadata_and_that_of_a_running_node(tmp_path):
+    assert not restore.abort(tmp_path)
+    (tmp_path / "state").mkdir()
+    with pytest.raises(Refused, match="not marked as a restore"):
+        restore.abort(tmp_path)
+    (tmp_path / "restored").write_text("1")
+    (tmp_path / PID_FILE).write_text(f"{os.getpid()} {start_time(os.getpid())}")
+    with pytest.raises(Refused, match="is running"):
+        restore.abort(tmp_path)
+    (tmp_path / PID_FILE).unlink()
+    assert restore.abort(tmp_path)
+    assert not any(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(("index", "has_entry"), [(5, False), (5, True), (6, False)])
+def test_an_abort_removes_a_log_only_if_it_is_as_it_was_restored(tmp_path, index, has_entry):
+    (tmp_path / "restored").write_text("5")
+    snapshot = SnapshotMeta(index=index, term=1, config=Config(voters=(1,)))
+    entry = LogEntry(index=index + 1, term=1, kind=EntryKind.EMPTY, data=b"")
+    with closing(RealDirectory(tmp_path / "wal")) as directory, closing(Wal(directory)) as log:
+        log.write([Record(Kind.RESET, ROOT_GROUP, snapshot)])
+        if has_entry:
+            log.write([Record(Kind.ENTRIES, ROOT_GROUP, (entry,))])
+    has_run = has_entry or index != 5
+    with pytest.raises(Refused, match="has run") if has_run else nullcontext():
+        restore.abort(tmp_path)
+    assert (tmp_path / "wal").exists() == has_run
 
 
 # --- data

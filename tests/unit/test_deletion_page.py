@@ -9,7 +9,7 @@ TOP = Path(__file__).parents[2]
 PAGE = (TOP / "docs/design/deletion.md").read_text()
 CALL = re.compile(
     r"\.(rmtree|unlink|f?truncate|punch|[fl]?chown(at)?)\b|\bos\.O_TRUNC\b"
-    r"|(?<!def )\b(Delete|remove_file|write_master_key)\((?!msgspec)"
+    r"|(?<!def )\b(Delete|remove_(file|directory)|write_master_key)\((?!msgspec)"
     r"|(\bos|directory|log|store|bucket|host|copying|entries|versions|calls)\.(remove|delete)\("
 )
 COMMAND = re.compile(r"^[^#\n]*(\b(rm|chown|truncate)\b|-delete\b|state: absent)", re.MULTILINE)
@@ -46,6 +46,7 @@ def test_the_page_names_every_module_and_script_that_deletes():
         ("self._directory.remove(name)", True),
         ("await source.submit(Delete(segments=segments))", True),
         ("os.open(path, os.O_WRONLY | os.O_TRUNC)", True),
+        ("remove_directory(path)", True),
         ("waiters.remove(waiter)", False),
         ("class Delete(msgspec.Struct):", False),
     ],

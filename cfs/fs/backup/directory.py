@@ -24,6 +24,10 @@ from cfs.fs.disk.whole import sync_directory, write_whole
 OBJECT_BYTES_MAX = 1 << 28
 """The most bytes read from one file, far more than a backup writes."""
 LINKS_MAX = 40
+FOLDERS = (
+    *(BACKUPS, PROGRESS, TREES, PACKS),
+    *(f"{folder}/{byte:02x}" for folder in (TREES, PACKS) for byte in range(256)),
+)
 
 
 class LocalObjects(WithoutTimeouts):
@@ -97,11 +101,9 @@ class LocalObjects(WithoutTimeouts):
 
     def _create_folders(self) -> None:
         """Create the missing folders; a copy of a repository may lack the empty ones."""
-        fanned = [f"{folder}/{byte:02x}" for folder in (TREES, PACKS) for byte in range(256)]
         with _translating(self._path), ExitStack() as stack:
             open_directory(self._path, stack, create=True)
-            names = (BACKUPS, PROGRESS, TREES, PACKS, *fanned)
-            missing = [name for name in names if not (self._path / name).is_dir()]
+            missing = [name for name in FOLDERS if not (self._path / name).is_dir()]
             for name in missing:
                 with self._accessing(name) as path:
                     path.mkdir(mode=0o700, exist_ok=True)

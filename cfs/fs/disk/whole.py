@@ -46,6 +46,13 @@ def remove_file(path: Path) -> None:
     sync_directory(path.parent)
 
 
+def remove_directory(path: Path) -> None:
+    """Remove a directory with its contents if it exists. An interruption may leave any of them."""
+    with suppress(FileNotFoundError):
+        shutil.rmtree(path)
+    sync_directory(path.parent)
+
+
 def move_directory(source: Path, target: Path) -> None:
     """Move a directory to a path that is free or holds an empty directory.
 

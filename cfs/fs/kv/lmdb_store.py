@@ -135,8 +135,7 @@ class LmdbStore:
                 self._examination.stop()
             self._raise_if_disk_error(error)
             raise
-        if sync:
-            sync_directory(path)  # LMDB syncs only the contents of its file
+        sync_directory(path)  # LMDB syncs only the contents of its file
         self._reserve = Reserve(self._usage, reserve_bytes)
         self._blocks = RealFile(os.open(self._file, os.O_RDWR)) if reserve_bytes else None
         self._bytes_used = 0

@@ -9,7 +9,6 @@ clients know, so a lone node continues as after a lost quorum, and one with peer
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Collection, Sequence
 from contextlib import closing
 from pathlib import Path
@@ -22,7 +21,13 @@ from cfs.core.meta.shard import Shard
 from cfs.core.root.machine import RootMachine
 from cfs.fs.disk.port import Directory
 from cfs.fs.disk.real import RealDirectory
-from cfs.fs.disk.whole import make_directory, remove_file, sync_directory, write_whole
+from cfs.fs.disk.whole import (
+    make_directory,
+    remove_directory,
+    remove_file,
+    sync_directory,
+    write_whole,
+)
 from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.membership.directory import NodeDirectory, decode_map
 from cfs.fs.membership.process_directory import ProcessDirectory
@@ -91,7 +96,6 @@ def restore(
                 survivor.make_sole_voter()
         write_whole(directory / MEMBER, main.replay.files.files[MEMBER], mode=0o644)
     except BaseException:
-        (directory / MEMBER).unlink(missing_ok=True)  # first, so that no part of a node can start
         _clear(directory)
         raise
     for choice in choices.values():
@@ -168,8 +172,11 @@ def _empty(directory: Path) -> None:
 
 
 def _clear(directory: Path) -> None:
-    for path in sorted(directory.iterdir(), key=lambda path: path.name == UNFINISHED):
+    """Empty the directory durably, in an order that leaves no part of a node that could start."""
+    if (directory / MEMBER).exists():
+        remove_file(directory / MEMBER)
+    for path in sorted(directory.iterdir(), key=lambda path: (path.name == UNFINISHED, path)):
         if not path.is_dir():
-            path.unlink()
+            remove_file(path)
         elif path.name != "lost+found":
-            shutil.rmtree(path)
+            remove_directory(path)

@@ -12,7 +12,6 @@ removes it. Otherwise the abort needs the operator's consent, and the hold must 
 
 from __future__ import annotations
 
-import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
@@ -35,7 +34,13 @@ from cfs.core.root.map import read_map
 from cfs.core.root.records import CertificateRecord, NodeRecord, TokenRecord
 from cfs.core.root.rollback import COUNTER_SKIP
 from cfs.fs.disk.real import RealDirectory
-from cfs.fs.disk.whole import RealStateFile, make_directory, write_whole
+from cfs.fs.disk.whole import (
+    RealStateFile,
+    make_directory,
+    remove_directory,
+    remove_file,
+    write_whole,
+)
 from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.membership.directory import AWAITS_MAP, Membership, NodeDirectory
 from cfs.fs.meta.log.wal import Wal
@@ -104,10 +109,9 @@ def abort(directory: Path, *, accept_loss: bool = False) -> bool:
     if not is_as_restored and (root or home.exists()):
         _require_abortable(home, accept_loss=accept_loss)
     for path in (home.identity_path, *(directory / name for name in _DATA_DIRECTORIES)):
-        with suppress(FileNotFoundError):
-            shutil.rmtree(path)
+        remove_directory(path)
     for name in (*_NODE_FILES, _MARK):
-        (directory / name).unlink(missing_ok=True)
+        remove_file(directory / name)
     return True
 
 
@@ -169,10 +173,11 @@ def restore_node(
     finally:
         log.close()
         store.close()
-        for name in () if complete else _DATA_DIRECTORIES:  # partial metadata is useless
-            shutil.rmtree(directory / name, ignore_errors=True)
-        if not complete:
-            (directory / _MARK).unlink()
+        if not complete:  # partial metadata is useless
+            with suppress(OSError):  # the mark then stays, so that `abort` can remove the rest
+                for name in _DATA_DIRECTORIES:
+                    remove_directory(directory / name)
+                remove_file(directory / _MARK)
     if awaits_map:
         RealStateFile(directory / AWAITS_MAP).write(b"%d %d" % position)
     _write_node_directory(NodeDirectory(directory), state, replaced, identity, master)

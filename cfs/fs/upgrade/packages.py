@@ -90,6 +90,7 @@ class Packages:
         package = self._fetch(version, source, timeout_s)
         if version != self.current():
             self._unpack(package, self._versions / version)
+        run("sync", "--file-system", self._versions / version, package, timeout_s=INSTALL_S)
         printed = run(self._versions / version / "bin/cfs", "--version", timeout_s=timeout_s)
         if printed != f"cfs {version}":
             raise Refused(f"{package.name} contains {printed[:40]!r}; tell the release's publisher")
@@ -157,7 +158,6 @@ class Packages:
         _remove(target)
         (scratch / BUNDLE).rename(target)
         _remove(scratch)
-        run("sync", "--file-system", target, package, timeout_s=INSTALL_S)
 
     def _link(self, name: str, version: str) -> None:
         new = self._versions / f".{name}.new"

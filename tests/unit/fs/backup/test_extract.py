@@ -4,6 +4,7 @@ import errno
 import os
 import stat
 import struct
+from contextlib import ExitStack
 
 import pytest
 from msgspec.structs import replace
@@ -16,6 +17,7 @@ from cfs.core.meta.records import Inode
 from cfs.fs.backup import manifest
 from cfs.fs.backup.contents import Contents
 from cfs.fs.backup.extract import extract
+from cfs.fs.backup.local_tree import LocalTree
 from cfs.fs.backup.store import Damaged
 from tests.unit.fs.backup.rig import CIPHER, KEYRING, Rig, in_trio
 
@@ -147,3 +149,14 @@ async def test_attributes_that_cannot_be_set_never_widen_access(tmp_path, monkey
     modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in (tmp_path / "out").iterdir()}
     assert modes == {"setuid": 0o755, "denied": 0o600}
     assert not os.listxattr(tmp_path / "out" / "setuid")  # nothing is inherited
+
+
+@pytest.mark.parametrize(("top", "mode"), [(None, 0o751), (DIRECTORY, 0o755)])
+def test_the_top_directory_ends_with_its_mode_and_without_the_links(tmp_path, top, mode):
+    tmp_path.chmod(0o751)
+    with ExitStack() as stack:
+        tree = LocalTree(tmp_path, stack)
+        os.close(tree.create_file(b"file"))
+        tree.remember(b"file", 2)
+        tree.finish(top, {})
+    assert (stat.S_IMODE(tmp_path.stat().st_mode), names_in(tmp_path)) == (mode, ["file"])

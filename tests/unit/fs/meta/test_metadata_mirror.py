@@ -31,7 +31,7 @@ from cfs.core.mirror.lineage import Mark, Run
 from cfs.core.mirror.machine import Device
 from cfs.core.raft.message import Config, EntryKind, LogEntry, SnapshotMeta
 from cfs.fs.disk.real import RealDirectory
-from cfs.fs.disk.whole import RealStateFile
+from cfs.fs.disk.whole import RealStateFile, write_whole
 from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.meta.log.wal import Wal
@@ -49,6 +49,7 @@ from cfs.fs.recovery.mirror_choice import Chooser
 from cfs.fs.recovery.quorum import Survivor
 from cfs.fs.store import identity
 from cfs.net.system import SystemClock, SystemEntropy
+from tests.power_failure import Ext4, needs_loop, outcomes
 
 SECRET = b"the salaries of 2027"
 CONFIG = Config(voters=(1,))
@@ -650,6 +651,78 @@ def test_a_restore_becomes_a_node_only_after_its_hold_and_is_then_never_emptied(
     with pytest.raises(Refused, match="is not empty"):
         mirror_restore.restore(restored.path, machine.disks, key)
     assert restored.membership() == machine.home.membership()
+
+
+def remains_of_restore(path):
+    """Return the files of a restored node, or else whether a restore can be repeated there."""
+    if not NodeDirectory(path).exists():
+        return (path / mirror_restore.UNFINISHED).exists() or all(
+            other.name == "lost+found" for other in path.glob("*")
+        )
+    files = (file for file in path.rglob("*") if file.is_file())
+    marks = (mirror_restore.UNFINISHED, "in-use", "lock.mdb")
+    return frozenset((f.relative_to(path), f.read_bytes()) for f in files if f.name not in marks)
+
+
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_a_power_failure_leaves_a_whole_node_or_a_restore_to_repeat(machine, tmp_path, is_repeated):
+    def restore():
+        mirror_restore.restore(target, machine.disks, machine.home.master_key())
+
+    def read(copy):
+        path = copy / target.name
+        return remains_of_restore(path), (path / mirror_restore.UNFINISHED).exists()
+
+    target = tmp_path / "top/node"
+    (target / "state" if is_repeated else target.parent).mkdir(parents=True)
+    for name in (mirror_restore.UNFINISHED, "stale", "state/stale") if is_repeated else ():
+        (target / name).touch()
+    found = outcomes(target.parent, restore, read)
+    node = remains_of_restore(target)
+    assert {remains for remains, _ in found.during} == {True, node}
+    assert found.after == {(node, False)}
+    assert not any(target.rglob("stale"))
+
+
+@pytest.mark.parametrize("last", ["map", "member"])
+def test_a_power_failure_after_a_failed_restore_leaves_no_part_of_a_node(machine, tmp_path, last):
+    def write_and_fail(path, data, *, mode):
+        write_whole(path, data, mode=mode)
+        if path.name == last:
+            allowed.add(remains_of_restore(target))
+            raise OSError(errno.EIO, "the disk has failed")
+
+    def restore():
+        with (
+            mock.patch.object(mirror_restore, "write_whole", write_and_fail),
+            pytest.raises(OSError, match="has failed"),
+        ):
+            mirror_restore.restore(target, machine.disks, machine.home.master_key())
+
+    target, allowed = tmp_path / "top", {True}
+    (target / "lost+found").mkdir(parents=True)
+    assert outcomes(target, restore, remains_of_restore) == (allowed, {True})
+    assert [path.name for path in target.iterdir()] == ["lost+found"]
+
+
+def test_a_restore_leaves_the_files_of_others_alone(machine):
+    machine.restored.mkdir()
+    (machine.restored / "notes").touch()
+    with pytest.raises(Refused, match="is not empty"):
+        mirror_restore.restore(machine.restored, machine.disks, machine.home.master_key())
+    assert [path.name for path in machine.restored.iterdir()] == ["notes"]
+
+
+@needs_loop
+def test_a_real_file_system_keeps_a_restored_node(machine, tmp_path):
+    with Ext4(tmp_path) as disk:
+        mirror_restore.restore(disk.path, machine.disks, machine.home.master_key())
+        node = remains_of_restore(disk.path)
+        remainder = disk.cut_power()
+        assert remains_of_restore(remainder) == node
+        assert segments_of(remainder) == segments_of(machine.directory)
+        with closing(LmdbStore(remainder / "state")) as store:
+            assert records_of(store) == records_of(machine.store)
 
 
 def test_golden_bytes_and_a_later_version(tmp_path, monkeypatch):

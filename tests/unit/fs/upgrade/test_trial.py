@@ -19,6 +19,7 @@ from cfs.fs.upgrade import download
 from cfs.fs.upgrade.mounts import Known
 from cfs.fs.upgrade.packages import BUNDLE, Packages, read_key
 from cfs.fs.upgrade.trial import SILENCE_S, Trial
+from tests.power_failure import Ext4, needs_loop
 from tests.unit.signing import new_key, public_pem, sign_directory
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="the release key must belong to root")
@@ -134,6 +135,24 @@ class Machine:
 @pytest.fixture
 def machine(tmp_path):
     return Machine(tmp_path)
+
+
+@needs_loop
+@pytest.mark.parametrize("current", [OLD, NEW])
+def test_a_staged_release_and_its_package_survive_a_power_failure(machine, tmp_path, current):
+    with Ext4(tmp_path) as disk:
+        running = shutil.copytree(tmp_path / "tree" / BUNDLE, disk.path / current)
+        (running / "in use").touch()
+        (disk.path / "current").symlink_to(current)
+        packages = LocalPackages(disk.path / "download", disk.path, tmp_path / "release.pub")
+        packages.stage(NEW, f"{tmp_path}/release", 60)
+        remainder = disk.cut_power()
+        assert (remainder / "current/in use").exists()
+        for kept, original in (
+            (f"{NEW}/bin/cfs", f"tree/{BUNDLE}/bin/cfs"),
+            (f"download/{package_name(NEW)}", f"release/{package_name(NEW)}"),
+        ):
+            assert (remainder / kept).read_bytes() == (tmp_path / original).read_bytes()
 
 
 def test_the_agent_stays_on_the_old_version_until_the_package_is_installed(machine):
