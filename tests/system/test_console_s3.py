@@ -342,7 +342,7 @@ def test_versions_return_and_object_lock_holds(api, ann, bob):
 
 
 def test_a_restore_exposes_nothing_in_a_shared_directory(cluster, api, ann, bob):
-    top, large = cluster.mount / "team", random.Random(3).randbytes(2 << 20)
+    top, large = cluster.mount / "crew", random.Random(3).randbytes(2 << 20)
     (top / "hers/deep").mkdir(parents=True)
     files = {"private": 0o600, "plain": 0o644, "hers/deep/note": 0o644}
     for name, mode in files.items():
@@ -353,8 +353,8 @@ def test_a_restore_exposes_nothing_in_a_shared_directory(cluster, api, ann, bob)
     (top / "hers").chmod(0o700)
     top.chmod(0o777)
     cfs("sync", cluster.mount)
-    api.post("/snapshots", name="team", path="/team")
-    own, foreign = Bucket(ann, "team"), Bucket(bob, "team")
+    api.post("/snapshots", name="crew", path="/crew")
+    own, foreign = Bucket(ann, "crew"), Bucket(bob, "crew")
 
     def delete():
         for name in files:
@@ -373,15 +373,15 @@ def test_a_restore_exposes_nothing_in_a_shared_directory(cluster, api, ann, bob)
     assert (mode_of(top / "hers"), own.paths("/trash")) == ((0o700, ANN), [])
 
     delete()
-    assert [snapshot["name"] for snapshot in own.get("/snapshots")["snapshots"]] == ["team"]
-    assert own.paths(snapshot="team", limit=1) == ["hers/", "plain", "private"]
-    foreign.get(snapshot="team", prefix="hers/", expect=403)
+    assert [snapshot["name"] for snapshot in own.get("/snapshots")["snapshots"]] == ["crew"]
+    assert own.paths(snapshot="crew", limit=1) == ["hers/", "plain", "private"]
+    foreign.get(snapshot="crew", prefix="hers/", expect=403)
     own.get(snapshot=".trash", expect=404)
     for name in ("private", "hers/deep/note"):
-        foreign.post("/restore", name, snapshot="team", expect=403)
-    own.post("/restore", "private", snapshot="team")
-    Bucket(api, "team").post("/restore", "plain", snapshot="team")
-    assert own.post("/restore", "hers/", snapshot="team", recursive=True)["done"] == 1
+        foreign.post("/restore", name, snapshot="crew", expect=403)
+    own.post("/restore", "private", snapshot="crew")
+    Bucket(api, "crew").post("/restore", "plain", snapshot="crew")
+    assert own.post("/restore", "hers/", snapshot="crew", recursive=True)["done"] == 1
     assert [mode_of(top / name) for name in files] == [(0o600, ANN), (0o644, ANN), (0o600, ANN)]
     assert [own.read(name) == large for name in files] == [True] * 3
     recorded(api, action="file_restore", user="script", outcome="ok")
