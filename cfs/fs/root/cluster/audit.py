@@ -116,7 +116,8 @@ class AuditLog:
 
     def _command(self, action: Action) -> Audit:
         replica = self._replica
-        now_ms, expiry_ms = replica.now_ms(), replica.earliest_ms()
+        # An entry's date starts its retention, so a clock that is behind must not set it.
+        now_ms, expiry_ms = replica.latest_ms(), replica.earliest_ms()
         if expiry_ms >= now_ms:
             return Audit(action=action, now_ms=now_ms)
         if replica.require().level >= TRUSTED_TIME:

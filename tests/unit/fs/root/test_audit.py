@@ -147,7 +147,7 @@ def test_a_command_runs_only_after_it_is_recorded(commits, outcomes):
         return log.append(store, entry)
 
     replica = Mock(state=store, propose=propose, require=lambda: Mock(level=levels.newest()))
-    replica.now_ms = replica.earliest_ms = lambda: 1
+    replica.latest_ms = replica.earliest_ms = lambda: 1
     call = AuditLog(replica).handlers(command)["root.admin"], CONTEXT, admin.pack(admin.Collect())
     if commits:
         assert trio.run(*call, b"") == "reply"
@@ -167,11 +167,26 @@ def test_entries_expire_only_by_a_time_that_is_certain(level, certain_days, firs
         return log.append(store, commands.decode(commands.encode(entry)))
 
     replica = Mock(state=store, propose=propose, require=lambda: Mock(level=level))
-    replica.now_ms = lambda: 730 * log.DAY_MS
+    replica.latest_ms = lambda: 730 * log.DAY_MS
     replica.earliest_ms = lambda: certain_days * log.DAY_MS
     audited = AuditLog(replica).handlers(AsyncMock())["root.admin"]
     trio.run(audited, CONTEXT, admin.pack(admin.Collect()), b"")
     assert (log.read_head(store).first, verify(store).count) == (first, 8 - first)
+
+
+def test_entries_of_a_time_when_the_clocks_were_behind_do_not_expire_early():
+    store, right_ms = MemoryStore(), 900 * log.DAY_MS
+
+    async def propose(entry):
+        return log.append(store, entry)
+
+    replica = Mock(state=store, propose=propose, require=lambda: Mock(level=levels.newest()))
+    replica.latest_ms = lambda: right_ms
+    audited = AuditLog(replica).handlers(AsyncMock())["root.admin"]
+    for shown_ms in (right_ms - 800 * log.DAY_MS, right_ms):
+        replica.now_ms = replica.earliest_ms = Mock(return_value=shown_ms)
+        trio.run(audited, CONTEXT, admin.pack(admin.Collect()), b"")
+    assert (log.read_head(store).first, verify(store).count) == (1, 4)
 
 
 def test_a_flood_of_refusals_is_summarised_and_hides_no_other_source():
