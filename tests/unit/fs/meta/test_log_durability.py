@@ -492,3 +492,24 @@ def test_files_that_are_not_segments_are_ignored():
     for name in ("old-0000000000000002", "wal-2"):
         disk.write_whole(name, b"not a log")
     assert after_power_loss(disk).state.term == 1
+
+
+# --- the tail that is lent to the engine
+
+
+def test_the_tail_is_lent_once_and_is_recalled_as_soon_as_a_batch_is_prepared():
+    log, store = Wal(MemoryDirectory()), mock.Mock()
+    log.write([journaled(1)])
+    for _ in range(2):  # a second loan would move the engine back over its own records
+        log.lend(store)
+    log.prepare([term(1)])
+    assert [name for name, *_ in store.method_calls] == ["lend", "recall"]
+
+
+@pytest.mark.parametrize("end", [Wal.close, Wal.give_up])
+def test_a_closed_or_failed_log_does_not_lend_its_tail(end):
+    log, store = Wal(MemoryDirectory()), mock.Mock()
+    log.write([journaled(1)])
+    end(log)
+    log.lend(store)
+    store.lend.assert_not_called()

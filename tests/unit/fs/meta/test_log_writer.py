@@ -56,3 +56,18 @@ def test_a_stalled_disk_releases_the_loop_and_each_batch_ends_once():
         assert errors == [None, None]
 
     run(test, lambda _prepared: disk.wait(LONG_S))
+
+
+def test_the_tail_is_lent_only_while_a_grant_lasts():
+    async def test(writer, _errors):
+        grant, lend = mock.Mock(), writer._wal.lend
+        await writer.keep_tail()  # a node without the engine has no store
+        writer.store, writer.lends_tail = mock.Mock(), True
+        writer.grant(grant)
+        assert writer.write_within(LONG_S)
+        writer.revoke(grant)
+        writer.add(RECORD)
+        assert writer.write_within(LONG_S)
+        lend.assert_called_once_with(writer.store)
+
+    run(test, mock.Mock())
