@@ -11,7 +11,8 @@ from cfs.core.api.journal import RECORDS_MAX, JournalId, JournalRecord
 from cfs.core.api.meta import Acquire, Commit, Extent, SetAttr
 from cfs.core.api.quota import USER, Domain
 from cfs.core.errors import Malformed
-from cfs.core.meta import commands, journal, read, trimming
+from cfs.core.meta import commands, journal, keys, places, read, trimming
+from cfs.core.meta.places import PLACES, Place, Places
 from cfs.core.meta.quota_commands import Cap
 from tests.model.shard_world import SESSION, World, check, chunk, inline
 from tests.unit.core.meta.test_meta_files import commit, file, layout
@@ -122,3 +123,13 @@ def test_replaying_any_accepted_record_ends_the_journal_without_a_crash(
         world.one(0, replay)
     assert not journal.is_open(world.kvs[0], record.journal)
     check(world)
+
+
+def test_a_replay_makes_the_announcement_of_its_file_due() -> None:
+    world = World()
+    kv, ino = world.kvs[0], file(world)
+    (command,) = journal.replays(kv, records(world, ino, inline(0, 10, 0)))
+    place = Place(tree=1, parent=1, name=b"f", path=b"f")
+    kv.put(keys.places(ino), PLACES.encode(Places((place,)), 0))
+    world.one(0, command)
+    assert places.read(kv, ino) == (replace(place, is_due=True),)

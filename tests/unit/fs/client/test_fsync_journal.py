@@ -288,6 +288,50 @@ def test_a_journal_that_was_replayed_in_a_stall_is_no_conflict_for_later_data(ea
     with_log(test, level, flush_every_s=10.0)
 
 
+def test_later_data_does_not_rely_on_the_locks_of_a_replayed_journal():
+    async def test(log):
+        def noting(file, error):
+            locks.append(file.fate.locks)
+            return put_back(file, error)
+
+        writeback, file, locks = log.a.client.writeback, log.a.handle(log.fh).file, []
+        put_back, writeback._put_back = writeback._put_back, noting
+        await stall_in_fsync(log)
+        file.fate.sent_locks = frozenset({99})
+        await log.append(b"later")
+        await log.b.read_file("/work/log")
+        log.world.cut.clear()
+        await until(lambda: locks)
+        assert locks[0] == frozenset()
+
+    with_log(test, flush_every_s=10.0)
+
+
+@pytest.mark.parametrize(("own", "is_queued"), [((), False), ((98,), False), ((99,), True)])
+def test_a_queued_commit_relies_only_on_the_locks_of_the_calling_program(own, is_queued):
+    async def test(log):
+        await log.append()
+        writeback, file = log.a.client.writeback, log.a.handle(log.fh).file
+        file.fate.unsent_locks = frozenset({99})
+        with mock.patch.object(writeback._session, "own_locks", return_value=frozenset(own)):
+            assert writeback.queue_commit(file, awaited=True) == is_queued
+
+    with_log(test, **NO_TIMER)
+
+
+def test_the_data_of_a_queued_commit_that_has_lost_its_lease_is_stored_later():
+    async def test(log):
+        await log.append()
+        file = log.a.handle(log.fh).file
+        lane = mock.Mock(result=mock.AsyncMock(side_effect=FsError(errno.ESTALE)))
+        with mock.patch.object(log.a.client.writeback._session, "trusted_lane", return_value=lane):
+            assert log.a.client.writeback.queue_commit(file, awaited=True)
+        await log.a.fsync(log.fh)
+        assert await log.b.read_file("/work/log") == log.written
+
+    with_log(test, **NO_TIMER)
+
+
 def test_replayed_data_is_not_lost_if_another_client_overwrites_it():
     async def test(log):
         await stall_in_fsync(log)

@@ -78,6 +78,22 @@ def test_the_next_holder_sees_the_page(then: int, *, local: bool, wait: bool) ->
     run(scenario, seeds=1)
 
 
+@pytest.mark.parametrize("is_mapped", [False, True])
+def test_an_unlock_follows_a_collected_page_that_its_program_has_not_written(
+    *, is_mapped: bool
+) -> None:
+    async def scenario(world: World) -> None:
+        a, _, _ = await clients(world)
+        fh = await a.open((await a.walk("/work/counter")).ino, os.O_RDWR)
+        await a.write(fh, 0, b"101", placed=True)
+        file = a.handle(fh).file
+        mapped, deadline = [file.ino] * is_mapped, trio.current_time() + 10
+        await a.client.ordering.before_unlock(file.ino + 1, (JOB,), deadline, mapped=mapped)
+        assert bool(file.dirty) != is_mapped
+
+    run(scenario, seeds=1)
+
+
 def test_the_recall_of_a_locked_file_does_not_wait_for_the_lease_of_a_mapped_one() -> None:
     async def scenario(world: World) -> None:
         a, b, _ = await clients(world)

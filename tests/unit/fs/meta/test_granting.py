@@ -9,16 +9,19 @@ import trio
 from msgspec.structs import replace
 
 from cfs.core import levels
+from cfs.core.api.journal import RecordKept
+from cfs.core.api.meta import ExtentKind
 from cfs.core.api.methods import META_JOURNAL
 from cfs.core.api.volumes import Scope
 from cfs.core.meta import read
 from cfs.fs.disk.real import RealDirectory
 from cfs.fs.meta.journal import records
+from cfs.fs.meta.log import granted
 from cfs.fs.meta.mirror.driver import Need
 from cfs.fs.meta.mirror.sources import MirroredLog
 from cfs.fs.node.meta_mirror import POLL_S, MetaMirror
 from tests.sim.journal_store import MemoryStore
-from tests.unit.fs.meta.test_journal_replicas import run, sent, setting
+from tests.unit.fs.meta.test_journal_replicas import queue_record, run, sent, setting
 
 
 def link(node):
@@ -54,6 +57,44 @@ def test_only_records_that_need_no_decision_are_granted(leads, change, has_quota
         with mock.patch.object(read, "totals", return_value=totals):
             await node.call(META_JOURNAL, node.records[0])
         assert store.grant.called == (leads in granting)
+
+    run(test)
+
+
+def test_a_leader_grants_a_queue_journal():
+    async def test(node):
+        record, store = queue_record(node), link(node)
+        node.group.level, store.grant = levels.newest(), mock.Mock(wraps=store.grant)
+        await node.lead()
+        await node.call(META_JOURNAL, record)
+        assert store.grant.called
+
+    run(test)
+
+
+def test_a_leader_grants_nothing_for_a_record_that_only_makes_a_hole():
+    async def test(node):
+        store, commit = link(node), node.records[0].commit
+        hole = replace(commit.extents[0], kind=ExtentKind.HOLE)
+        store.grant = mock.Mock(wraps=store.grant)
+        await node.lead()
+        await node.call(
+            META_JOURNAL, replace(node.records[0], commit=replace(commit, extents=(hole,)))
+        )
+        assert not store.grant.called
+
+    run(test)
+
+
+def test_a_grant_counts_as_a_record_until_it_ends_without_a_valid_one():
+    async def test(node):
+        store, kept, record = link(node), node.group.journals, node.records[0]
+        kept.grant(record, "test", "uri", granted.Terms(0, record.at), RecordKept(term=1))
+        assert not kept.is_empty
+        invalid = replace(record, number=-1)
+        body = records._encode([1, granted.Terms(0, record.at), records._encode(invalid)])
+        store.revoke = lambda *_: [body]
+        assert (node.kept(), kept.is_empty) == ([], True)
 
     run(test)
 

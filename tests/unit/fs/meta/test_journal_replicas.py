@@ -24,6 +24,7 @@ from cfs.core.meta.results import Failed
 from cfs.core.raft.message import Config
 from cfs.fs.kv.prefetch import NotCached
 from cfs.fs.meta.journal import records as journal_records
+from cfs.fs.meta.journal import replayer, service
 from cfs.fs.meta.journal.records import Records
 from cfs.fs.meta.journal.replayer import (
     COLLECT_S,
@@ -36,6 +37,8 @@ from cfs.fs.meta.journal.replayer import (
 from cfs.fs.meta.journal.service import JournalService
 from cfs.fs.meta.leases.leases import LeaseTable
 from cfs.fs.meta.log.lone_writer import LoneWriter
+from cfs.net.activity import Activity
+from tests.model.queued_changes import LOCK_ID, QueuedChanges
 from tests.model.shard_world import REG, SESSION, World, inline
 from tests.unit.core.meta.test_meta_files import commit, file
 from tests.unit.core.meta.test_meta_journal import records
@@ -166,6 +169,17 @@ def test_the_records_of_a_lone_writer_are_durable_too():
     run(test)
 
 
+@pytest.mark.parametrize("blocks", [False, True])
+def test_a_record_whose_write_loses_the_last_copy_of_the_mirror_is_not_acknowledged(blocks):
+    async def test(node):
+        loses_mirror(node, after=1)
+        node.service._write = lambda _ino: blocks or node.log.writer.submit()
+        with pytest.raises(Unavailable, match="no copy"):
+            await node.call(META_JOURNAL, node.records[0])
+
+    run(test)
+
+
 def sent(**fields):
     return lambda node: node.records.insert(0, replace(node.records[0], **fields))
 
@@ -192,6 +206,10 @@ def setting(path, value):
     return change
 
 
+def loses_mirror(node, *, after):
+    node.service._require_mirror = mock.Mock(side_effect=[*[None] * after, Unavailable("no copy")])
+
+
 BOTH, LEADER, FOLLOWER = (False, True), (True,), (False,)
 CONDITIONS = {
     "no replica": (BOTH, Unavailable, setting("host.groups", {})),
@@ -201,6 +219,8 @@ CONDITIONS = {
     "ahead of the leader": (LEADER, Unavailable, sent(at=101)),
     "ahead of a spare": (FOLLOWER, None, sent(at=100 + SPARE_ENTRIES)),
     "far ahead": (BOTH, Unavailable, sent(at=101 + SPARE_ENTRIES)),
+    "first level": (BOTH, None, setting("group.level", levels.JOURNALS)),
+    "no mirror": (BOTH, Unavailable, lambda node: loses_mirror(node, after=0)),
     "negative number": (BOTH, Malformed, sent(number=-1)),
     "many extents": (BOTH, None, with_extents(EXTENTS_MAX)),
     "too many extents": (BOTH, Malformed, with_extents(EXTENTS_MAX + 1)),
@@ -477,3 +497,94 @@ def test_a_replay_is_built_only_from_the_start_of_an_open_journal_and_fits_an_en
     world.one(0, commands.Reclaim(ino=ino, budget=100))
     assert journal.replays(kv, three) == []
     assert not journal.takes_records(kv, three[0].journal)
+
+
+# --- queue journals
+
+
+def queue_record(node):
+    """Replace the shard by one whose client has queued operations; return their first record."""
+    node.queue = queue = QueuedChanges()
+    node.world, node.records, node.orphans = queue.world, list(queue.records), []
+    node.group.state = State(queue.world)
+    node.group.journals = Records(node.group.state, node.log.writer, {})
+    node.leader.replayer = node.replayer = Replayer(node.group, node.propose, node.orphans.append)
+    node.peer.name = read.session(queue.kv, queue.records[0].journal.session).name
+    return queue.records[0]
+
+
+def test_a_queue_record_is_refused_below_its_level():
+    async def test(node):
+        record, node.group.level = queue_record(node), levels.DIRECTORY_JOURNALS - 1
+        with pytest.raises(Unavailable, match="takes no queue journal"):
+            await node.call(META_JOURNAL, record)
+
+    run(test)
+
+
+def test_the_replay_of_a_queue_waits_for_a_transaction_reports_orphans_and_spends_the_records():
+    async def test(node):
+        record = queue_record(node)
+        await node.lead()
+        node.keep(*node.records)
+        node.queue.lock_file()
+        with pytest.raises(Unavailable, match="waits for a transaction"):
+            async with node.replayer.replayed():
+                pytest.fail("an operation is still to be applied")
+        node.world.one(0, commands.TxnFinish(txid=LOCK_ID, commit=False))
+        async with node.replayer.replayed():
+            assert node.orphans == [node.queue.new]
+        node.group.journals.sweep()
+        assert journal.is_open(node.queue.kv, record.journal)
+        assert node.kept() == []
+
+    run(test)
+
+
+def test_a_queue_journal_takes_records_only_while_it_is_open_and_holds_no_file_data():
+    world = World()
+    (of_file,) = records(world, file(world), inline(0, 10, 0))
+    queue = QueuedChanges()
+    name = queue.records[0].journal
+    assert journal.takes_records(queue.kv, name)
+    assert not journal.takes_records(queue.kv, replace(name, opened=name.opened + 1))
+    assert journal.replays(queue.kv, [replace(of_file, journal=name)]) == []
+    only_queues = Selection(only_queues=True)
+    assert (only_queues.covers(name), only_queues.covers(of_file.journal)) == (True, False)
+
+
+# --- resting
+
+
+async def rest_conditions(node):
+    """Return the functions that say whether the replayer and the service may rest."""
+    with (
+        mock.patch.object(replayer, "run_periodically", mock.AsyncMock()) as replaying,
+        mock.patch.object(service, "run_periodically", mock.AsyncMock()) as sweeping,
+    ):
+        await node.lead()
+        await node.service.run(None)
+    return replaying.call_args.kwargs["rests"], sweeping.call_args.kwargs["rests"]
+
+
+def test_a_record_wakes_the_workers_and_keeps_them_from_resting():
+    async def test(node):
+        (activity := Activity()).adopt()
+        conditions = await rest_conditions(node)
+        assert [rests() for rests in conditions] == [True, True]
+        await node.call(META_JOURNAL, node.records[0])
+        assert ([rests() for rests in conditions], activity.count) == ([False, False], 1)
+
+    run(test)
+
+
+def test_an_abandoned_command_and_a_doubt_keep_their_workers_from_resting():
+    async def test(node):
+        (activity := Activity()).adopt()
+        conditions, node.group.doubtful = await rest_conditions(node), True
+        with pytest.raises(Unavailable):
+            async with node.replayer.replayed():
+                raise Unavailable("the proposal may still be applied")
+        assert ([rests() for rests in conditions], activity.count) == ([False, False], 1)
+
+    run(test)

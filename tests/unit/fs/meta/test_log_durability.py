@@ -9,12 +9,13 @@ from unittest import mock
 import pytest
 import trio
 import trio.testing
+from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from cfs.core.errors import Corrupt, Unavailable
 from cfs.core.raft.message import HardState, Save
 from cfs.fs.disk.memory import MemoryDirectory, MemoryFile
-from cfs.fs.meta.log import log_writer, wal
+from cfs.fs.meta.log import granted, log_writer, wal
 from cfs.fs.meta.log.log_writer import LogWriter
 from cfs.fs.meta.log.wal import SEGMENTS_MAX, LogFailed, LogFull, Replayed, Wal
 from cfs.fs.meta.log.wal_format import Kind, Record
@@ -486,6 +487,23 @@ def test_a_torn_tail_is_cut_without_its_marker_only_on_a_full_disk(code):
     assert raw(torn).endswith(b"torn") == (code == errno.EIO)
 
 
+def test_the_doubt_about_a_torn_tail_is_durable_before_the_tail_is_cut():
+    def truncate_and_lose_power(file, size):
+        truncate(file, size)
+        file.sync()
+        raise KeyboardInterrupt
+
+    disk, truncate = MemoryDirectory(), MemoryFile.truncate
+    Wal(disk).write([term(1)])
+    torn = rebuilt(raw(disk) + b"torn")
+    with (
+        mock.patch.object(MemoryFile, "truncate", truncate_and_lose_power),
+        pytest.raises(KeyboardInterrupt),
+    ):
+        Wal(torn)
+    assert after_power_loss(torn).doubtful
+
+
 def test_files_that_are_not_segments_are_ignored():
     disk = MemoryDirectory()
     Wal(disk).write([term(1)])
@@ -513,3 +531,27 @@ def test_a_closed_or_failed_log_does_not_lend_its_tail(end):
     end(log)
     log.lend(store)
     store.lend.assert_not_called()
+
+
+def test_the_engines_records_count_towards_the_size_and_the_limit_of_a_segment(monkeypatch):
+    log, store = Wal(disk := MemoryDirectory()), mock.Mock()
+    log.write([journaled(1)])
+    monkeypatch.setattr(wal, "SEGMENT_RECORDS", 10)
+    end, terms = log.bytes_used() + 1000, granted.Terms(0, SYNCED.at)
+    bodies = [(GROUP, encode([serial, terms, encode(SYNCED)])) for serial in range(2, 12)]
+    store.reclaim.return_value = end, bodies, 0
+    log.lend(store)
+    log.write([term(1)])
+    assert len(disk.names()) == 2
+    assert log._sizes[1] == end
+
+
+def test_a_record_for_which_the_engine_had_no_space_is_removed():
+    log, store = Wal(disk := MemoryDirectory()), mock.Mock()
+    log.write([journaled(1)])
+    end = log.bytes_used()
+    log.lend(store)
+    disk.open(FIRST).write_at(end, [b"part of a record" * 100])
+    store.reclaim.return_value = end, [], errno.ENOSPC
+    log.write([term(1)])
+    assert not after_power_loss(disk).doubtful

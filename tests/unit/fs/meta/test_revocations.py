@@ -10,6 +10,7 @@ import trio.testing
 from cfs.core import levels
 from cfs.core.api.meta import Lease
 from cfs.core.errors import SessionExpired, SessionUnknown
+from cfs.core.meta.commands import RecordChanges
 from cfs.fs.meta.leases.leases import TERM_MS, LeaseTable
 from cfs.fs.meta.leases.revocations import Revocations
 
@@ -57,6 +58,28 @@ def test_leases_are_revoked_only_after_the_client_has_stopped_trusting_them(leve
         [(proposed_at, *_, command)] = leader.log
         assert proposed_at > TERM_S
         assert level < levels.STALLS or command.inos == (INO,)
+
+    run(test, level)
+
+
+@pytest.mark.parametrize(
+    ("level", "is_exact"),
+    [
+        (levels.LOST_DELEGATIONS - 1, []),
+        (levels.LOST_DELEGATIONS, [False]),
+        (levels.EXACT_HISTORIES, [True]),
+        (levels.newest(), [True]),
+    ],
+)
+def test_changes_are_recorded_from_the_entry_that_revokes_an_inode(level, is_exact):
+    async def test(leader):
+        leader.table.begin_recall(SESSION, INO)
+        await leader.revocations.revoke(SESSION, (INO,))
+        await leader.revocations.revoke(SESSION, ())
+        assert [list(entry[1:-1]) for entry in leader.log] == [
+            [RecordChanges(session=SESSION, inos=(INO,), is_exact=exact) for exact in is_exact],
+            [],
+        ]
 
     run(test, level)
 

@@ -10,7 +10,7 @@ from cfs.core.errors import NoSpace, Refused, Unavailable
 from cfs.fs.disk.memory import MemoryFile
 from cfs.fs.store import engine
 from cfs.fs.store.jobs import Delete, relocation_of
-from tests.unit.fs.store.rig import delete, listing, make_put, read, segment_of, store
+from tests.unit.fs.store.rig import Rig, delete, listing, make_put, read, segment_of, store
 from tests.unit.fs.store.test_stubs import FRAGMENT, SEGMENT, STUB, held, swap, with_fragment
 
 
@@ -197,3 +197,13 @@ def test_no_file_is_removed_until_all_holes_are_punched(code, monkeypatch):
     done.clear()
     disk.checkpoint()
     assert done.count("remove") == (0 if disk.fenced else 5)
+
+
+def test_a_damaged_index_is_not_committed():
+    disk = Rig().open()
+    store(disk, make_put(1, b"data"))
+    delete(disk, 1)
+    disk.index.pairs.damage("a page is out of date")
+    with mock.patch.object(disk.index, "commit") as commit:
+        disk.checkpoint()
+    assert (disk.damaged, commit.called) == (True, False)
