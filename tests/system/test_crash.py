@@ -143,6 +143,9 @@ def lose_power(cluster, images):
 def return_power(cluster, images):
     for image, directory in images:
         unmount(directory)
+        # Another test's mount namespace may keep the dead file system, and its loop device, alive.
+        run("cp", "--sparse=always", image, copy := image.with_suffix(".copy"))
+        copy.replace(image)
         attach(image, directory)
     cluster.up()
 
