@@ -75,7 +75,7 @@ def test_databases_keep_their_commits(mount):
 
 def test_the_difficult_restores_work_with_the_index(cluster, mount, monkeypatch):
     wait_for_index(mount)
-    unindexed.test_random_trees_come_back(cluster, mount, 0)
+    unindexed.test_random_trees_come_back(cluster, 0)
     unindexed.test_an_undelete_that_is_killed_at_any_step_is_finished_by_the_next(
         mount, monkeypatch
     )
