@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass
 from xml.etree import ElementTree as ET
 from xml.parsers import expat
 from xml.sax.saxutils import escape
@@ -27,14 +26,13 @@ _SPECIAL = re.compile("[^ -%'-;=?-~]")
 """Matches all but the printable ASCII characters that need no escaping."""
 
 
-@dataclass(slots=True)
-class Markup:
+class Markup(str):
     """Content that is serialised already, which saves a listing most of its calls."""
 
-    text: str
+    __slots__ = ()
 
 
-Content = str | int | bool | Markup | Iterable["Element"]
+Content = str | int | bool | Iterable["Element"]
 """The content of an XML element: a scalar or a sequence of child elements."""
 Element = tuple[str, Content] | tuple[str, Content, str]
 """An XML element: its name, its content and, optionally, preformatted attributes."""
@@ -64,10 +62,8 @@ def serialised(elements: Iterable[Element]) -> str:
 
 
 def _element(name: str, content: Content, attributes: str = "") -> str:
-    if isinstance(content, Markup):
-        inside = content.text
-    elif isinstance(content, str):
-        inside = escaped(content)
+    if isinstance(content, str):
+        inside = content if isinstance(content, Markup) else escaped(content)
     elif isinstance(content, bool):
         inside = "true" if content else "false"
     elif isinstance(content, int):
