@@ -105,10 +105,10 @@ def install() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
-    of_fixtures = RECORD.complaint()
-    RECORD.clear()
+    if not RECORD.complaint():  # otherwise the test must raise the level of its fixtures
+        RECORD.clear()
     yield
-    if not _names_its_level(item) and (complaint := RECORD.complaint() or of_fixtures):
+    if not _names_its_level(item) and (complaint := RECORD.complaint()):
         pytest.fail(complaint, pytrace=False)
 
 

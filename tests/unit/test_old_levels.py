@@ -55,7 +55,14 @@ def test_a_world_that_has_fallen_behind_is_noticed(request):
 
 def test_a_fixture_that_has_fallen_behind_is_noticed(request):
     note_event(1)()
-    assert verdict(request.node, note_event(levels.newest()))
+    assert verdict(request.node, note_event())
+    note_event(1)()
+    assert not verdict(request.node, note_event(levels.newest()))
+
+
+def test_a_fixture_at_the_newest_level_is_no_excuse(request):
+    note_event(levels.newest())()
+    assert verdict(request.node, note_event(1))
 
 
 @pytest.mark.parametrize("level", ["debug"])
