@@ -231,6 +231,10 @@ class Attributes:
                     if file.inode.writable and client.session.may_change(program):
                         _check_fence(handle)
                         return await self._truncate(op, file, size, full=full)
+        except FsError as error:
+            if error.errno == errno.EIO and handle is None and not attr.nlink:
+                await self._names.getattr(op.ino)  # ENOENT if the lease has ended with the file
+            raise
         finally:
             self._locks.closed(file)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 from collections import Counter
 
@@ -11,6 +12,7 @@ import trio
 
 from cfs.core.api.locking import OFFSET_MAX
 from cfs.core.errors import FsError
+from cfs.core.meta.commands import Reclaim
 from cfs.fs.client import programs
 from tests.unit.fs.client.test_fate import LOCAL, NEW, OLD, Job
 from tests.unit.fs.client.test_losses import WRITE, fails
@@ -260,5 +262,30 @@ def test_programs_with_and_without_a_lock_share_the_queue(pause_s: float) -> Non
         requests = world.calls("meta.mutate", "a") - before
         assert done[BYSTANDER] > 5 * requests
         assert done[JOB] > 5 * requests if pause_s < 0.01 else max(waits) < 0.01
+
+    run(scenario, seeds=1)
+
+
+def test_a_truncation_of_a_removed_file_that_is_reclaimed_meanwhile_finds_no_file() -> None:
+    async def scenario(world: World) -> None:
+        a = await world.client("a", delegate=False)
+        await a.write_file("/f", b"data", sync=True)
+        ino = (await a.walk("/f")).ino
+        await a.setattr(ino, size=2)
+        await a.unlink(1, b"f")
+
+        async def elect() -> None:
+            await trio.sleep(0.1)
+            world.lead(2)
+            await trio.sleep(1)
+            await world.services[2].shard_leader(0).propose(Reclaim(ino=ino, budget=100))
+            world.cut.clear()
+
+        world.cut.add("a")
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(elect)
+            with pytest.raises(FsError) as failure:
+                await a.setattr(ino, size=0)
+        assert failure.value.errno == errno.ENOENT
 
     run(scenario, seeds=1)
