@@ -1,6 +1,7 @@
 """Follows docs/one-machine.md under real systemd: install, lose the system disk, and grow.
 
 A second cluster, from the Debian package, goes on through the pages that a new user needs next.
+A third one begins with the package of the previous release, and follows docs/upgrade.md.
 """
 
 import json
@@ -9,13 +10,17 @@ import shutil
 
 import pytest
 
+from cfs.core import levels
 from tests.chaos.wires import sh
-from tests.guests.guest import guests
-from tests.guests.software import build_package, build_wheel, install
+from tests.guests import test_canary as canary
+from tests.guests import test_canary_from_release as releases
+from tests.guests.guest import HOST_PACKAGES, guests
+from tests.guests.software import build_package, build_wheel, install, released_package
 from tests.guests.test_machines import wait_for_health
 from tests.system.cluster import until
 from tests.system.runbook import DOCS, compare, examples_in
 from tests.system.test_guide import lines_of
+from tests.upgrade.software import PREVIOUS
 
 pytestmark = pytest.mark.acceptance
 
@@ -41,6 +46,21 @@ if sys.argv[4] == "put":
 assert s3.get_object(Bucket="photos", Key="cat")["Body"].read() == b"whiskers"
 trust = ssl.create_default_context(cafile="/var/lib/cfs/admin/identity/ca.pem")
 urllib.request.urlopen("https://a.example:7480/", context=trust)
+"""
+UPLOADS = """
+import boto3, botocore.config, hashlib, os, sys, time
+s3 = boto3.client("s3", endpoint_url=sys.argv[1], aws_access_key_id=sys.argv[2],
+                  aws_secret_access_key=sys.argv[3], region_name="us-east-1",
+                  config=botocore.config.Config(retries={"max_attempts": 12}))
+s3.create_bucket(Bucket="uploads")
+for number in range(100000):
+    if os.path.exists("/run/stop-load"):
+        break
+    key, body = f"{number // 10}/{number}", os.urandom((1000, 300_000, 5_000_000)[number % 3])
+    s3.put_object(Bucket="uploads", Key=key, Body=body)
+    assert s3.get_object(Bucket="uploads", Key=key)["Body"].read() == body
+    print(f"{hashlib.sha256(body).hexdigest()}  /cfs/uploads/{key}", flush=True)
+    time.sleep(3)
 """
 
 
@@ -80,6 +100,11 @@ def grow(first, others, package):
     wait_for_health(first)
 
 
+def s3_access(printed):
+    """Return the address and the two keys in the output of `cfs setup`."""
+    return " ".join(re.search(r"s3: +(\S+)  access key (\S+)  secret key (\S+)", printed).groups())
+
+
 def test_one_machine_is_installed_loses_its_system_disk_and_grows(tmp_path):
     wheel = build_wheel(tmp_path)
     _, (_, setup), (_, save_key) = lines_of(PAGE)
@@ -92,9 +117,7 @@ def test_one_machine_is_installed_loses_its_system_disk_and_grows(tmp_path):
         printed = a.output(setup)
         compare(setup, re.search(r"and ends with:\n\n((?:    .*\n)+)", text)[1], printed)
         a.run(save_key)
-        s3 = " ".join(
-            re.search(r"s3: +(\S+)  access key (\S+)  secret key (\S+)", printed).groups()
-        )
+        s3 = s3_access(printed)
         a.run("head -c 3M /dev/urandom | tee /media/usb/data >/cfs/data; sync /cfs/data")
         a.run(f"/opt/cfs/bin/python - {s3} put", stdin=CLIENT)
 
@@ -138,6 +161,70 @@ def test_a_new_user_stores_grows_shares_replaces_a_disk_and_restores(tmp_path):
         b.run("rclone check --download /photos cfs:photos")
         a.cut_power()
         b.run("rclone check --download --s3-endpoint http://c.example:9000 /photos cfs:photos")
+
+
+def test_the_previous_release_is_upgraded_and_rolled_back_under_load(tmp_path):
+    old_level = releases.LEVELS[releases.LATEST]
+    old = (released_package(PREVIOUS[old_level]), releases.LATEST)
+    new = (build_package(tmp_path / "package"), releases.NEW)
+    _, (_, setup), (_, save_key) = lines_of(PAGE)
+    with guests(tmp_path / "guests", "a") as (a,):
+        add_disks(a, "srv/a", "srv/b", "srv/c", "media/usb")
+        install(a, old[0])
+        start_uploads(a, s3_access(a.output(setup)))
+        a.run(save_key)
+        a.write("/usr/local/bin/load", canary.LOAD)
+        canary.start_loads([a])
+        assert_load_goes_on(a)
+        for package, version in (new, old, new):
+            switch_release(a, package)
+            assert {canary.running(a, unit) for unit in UNITS.split()} == {version}
+            assert_load_goes_on(a)
+            assert releases.level(a) == old_level
+        a.run("cfs admin upgrade finish")
+        assert releases.level(a) == levels.newest()
+        assert_load_goes_on(a)
+        a.run("cfs admin scrub --deep")
+        canary.stop_and_verify_loads([a], a)
+        until(lambda: a.show("uploads", "MainPID") == "0", seconds=60, what="the uploads")
+        assert a.show("uploads", "Result") == "success"
+        a.run("sync /cfs/load/*/log")
+
+        replace_system_disk(a)
+        a.run("dpkg --purge --force-all cfs")
+        install(a, new[0])
+        ((_, restore, _),) = examples_in(PAGE.name, "Replace the system disk")
+        a.run(restore)
+        assert "health ok" in a.output(setup)
+        a.run("sha256sum --check --strict /media/usb/uploads /cfs/load/*/log")
+        a.run("cfs admin fsck")
+
+
+def start_uploads(guest, access):
+    guest.write("/root/uploads.py", UPLOADS)
+    guest.run(
+        "systemd-run --quiet --unit=uploads --property=StandardOutput=file:/media/usb/uploads "
+        f"env PYTHONPATH={HOST_PACKAGES} python3 /root/uploads.py {access}"
+    )
+
+
+def switch_release(guest, package):
+    """Take the steps of a rolling upgrade, which are also those of a rollback."""
+    install(guest, package)
+    guest.run("cfs install-system-files; systemctl try-restart cfs-meta cfs-storage")
+    wait_for_health(guest)
+    guest.run("cfs remount /cfs; systemctl restart cfs-gateway cfs-console")
+
+
+def assert_load_goes_on(guest):
+    def uploads():
+        assert guest.show("uploads", "Result") == "success", guest.output("journalctl -u uploads")
+        return guest.output("cat /media/usb/uploads").count("/cfs/")
+
+    before = uploads()
+    canary.assert_progress([guest])
+    until(lambda: uploads() >= before + 3, seconds=180, what="an upload of each size")
+    wait_for_health(guest)
 
 
 def type_example(guest, example, shown="", actual=""):
