@@ -19,6 +19,7 @@ import trio
 
 from cfs.core.errors import FsError, Refused
 from cfs.core.ids import ROOT_INO
+from cfs.core.place.capacity import remainder_of
 from cfs.fs.store import stats
 from tests.sim import checks, healing, truth
 from tests.sim.copies import run_scenario, stopped
@@ -231,8 +232,11 @@ class History:
         self._log(f"{coded / MIB:.1f} of {best / MIB:.1f} MiB are writable on {sizes}")
         headers = 0.03 * self._used() + FILE_BYTES
         assert coded >= 0.97 * best - headers - garbage, (free, status.problems)
-        # The status also counts the space that is left for replicated data.
-        assert coded - UNIT <= status.writable <= model.bound() - self._used()
+        # The status also counts the space for replicated data, but not the ends of the disks.
+        ends = {m: {d: remainder_of(s) for d, s in of.items()} for m, of in model.sizes.items()}
+        whole = {m: {d: max(RESERVE, free[m][d] - ends[m][d]) for d in free[m]} for m in free}
+        promised = Model(whole, model.data, model.parity).optimum()
+        assert promised - UNIT <= status.writable <= model.bound() - self._used()
         assert claim_of(status) == disks_survived(scene) == model.survivable()
         healing.assert_separated(scene)
 

@@ -4,7 +4,8 @@ Free space is the amount of new data that still fits: erasure-coded until one st
 given its share of the placement groups, and then as `m + 1` replicas in the failure domains that
 have space. In a stack (`stacking`), devices take the place of failure domains. Writers choose the
 places of replicas without knowing their free space, so that part is a lower bound: a client accepts
-data on the strength of this figure.
+data on the strength of this figure. For the same reason, the end of each disk is left out, because
+it may be too short for a fragment.
 
 Each storage class is measured by its own groups, disks and profile. Classes that share
 disks therefore count the same free space.
@@ -18,9 +19,14 @@ from typing import NamedTuple
 
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, StorageClass
 from cfs.core.api.root import ClassSpace, FreeSpace, NodeStatus
-from cfs.core.api.store import DiskStat, StoreStat
+from cfs.core.api.store import SEGMENT_BYTES_MAX, DiskStat, StoreStat
 from cfs.core.place import balance, classes, stacking
+from cfs.core.segment.record import aligned, record_length
 
+REMAINDER_BYTES = aligned(record_length(SEGMENT_BYTES_MAX))
+"""The free space that may stay unused on each disk: that of the largest fragment, a replica."""
+REMAINDER_PARTS = 128
+"""The remainder is at most this part of a disk, so that a tiny one keeps most of its space."""
 _SERVING = frozenset({NodeState.IN, NodeState.DRAINING})
 
 
@@ -74,6 +80,11 @@ class Capacity:
                 )
             self._shares = (cluster.epoch, shares)
         return self._shares[1]
+
+
+def remainder_of(size: int) -> int:
+    """Return the free bytes that do not count as writable on a disk of this size."""
+    return min(REMAINDER_BYTES, size // REMAINDER_PARTS)
 
 
 def slow_nodes(cluster: ClusterMap, stores: Mapping[int, StoreStat]) -> set[int]:
@@ -162,7 +173,9 @@ def _by_device(disks: Sequence[DiskStat], sharing: Mapping[str, int]) -> dict[st
     free: defaultdict[str, float] = defaultdict(float)
     for disk in disks:
         if not disk.draining:
-            free[disk.hardware] += disk.free / sharing[disk.device]
+            free[disk.hardware] += (
+                max(0, disk.free - remainder_of(disk.size)) / sharing[disk.device]
+            )
     return free
 
 

@@ -9,7 +9,7 @@ from cfs.core.api import root
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role
 from cfs.core.api.store import DiskStat, StoreStat
 from cfs.core.errors import DeadlineExceeded
-from cfs.core.place.capacity import Capacity
+from cfs.core.place.capacity import REMAINDER_BYTES, Capacity
 from cfs.fs.client.buffers.buffer import Buffer
 from cfs.fs.client.buffers.space import SETTLED_S, STALE_S, VAST, VAST_FACTOR, Space
 from cfs.fs.client.limits import Limits
@@ -131,7 +131,7 @@ def test_nodes_on_one_file_system_share_its_free_space():
     async def main():
         leader = Root([300 * MIB] * 3, devices=("a", "a", "b"))
         totals = await Space(leader, Buffer(1 << 40), LIMITS).totals()
-        assert totals.free == 150 * MIB * 2
+        assert totals.free == (300 * MIB - REMAINDER_BYTES) // 2 * 2
         assert totals.capacity == totals.free + 3 * 3 * 2 // 3, "non-CFS data is not counted"
 
     run(main)
