@@ -235,7 +235,10 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     unreached: dict[int, str] = {}
     """Other nodes that this one cannot reach, and why; see `cfs.fs.membership.reach`."""
     now_ms: int = 0
-    """The sender's wall-clock time, or 0 if not reported."""
+    """The sender's wall-clock time, or 0 if not reported.
+
+    The cluster status has the time at the arrival, or 0 while the delay is unknown.
+    """
     newest: int = 1
     """The highest cluster feature level that the node's software supports."""
     level: int = 1
@@ -261,6 +264,8 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """From feature level 8. The cluster status does not repeat it."""
     slow_log_ms: int = 0
     """How long a sync of a metadata node's log takes, if its disk is slow."""
+    follows_failure: bool = False
+    """Whether the previous heartbeat got no reply in time, so that this one may wait behind it."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

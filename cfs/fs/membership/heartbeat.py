@@ -100,6 +100,7 @@ class HeartbeatSender:
         self._last_reply_at = 0.0
         self.was_answered = False
         """Whether a root leader has answered any heartbeat of this process."""
+        self._has_failed = False
         self._logged_event = ""
         self.last: Heartbeat | None = None
         """The most recent heartbeat that this node built for the cluster leader."""
@@ -138,6 +139,7 @@ class HeartbeatSender:
                 self._on_reply()
             except (CfsError, OSError) as error:
                 self._on_failure(error)
+            self._has_failed = reply is None
             rests = reply is not None and activity.is_idle
             period = IDLE_PERIOD_S if rests else period_s(len(self._view.map.nodes))
             due = max(due - due % period + period, trio.current_time())  # with the pollers
@@ -230,6 +232,7 @@ class HeartbeatSender:
             unapplied=self._unapplied(),
             incarnation=self._incarnation.report() if self._incarnation is not None else None,
             slow_log_ms=self._slow_log_ms(),
+            follows_failure=self._has_failed,
         )
 
 

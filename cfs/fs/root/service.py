@@ -146,6 +146,7 @@ class RootService:
         self._history = MapHistory(view.map)
         view.watch(self._history.record)
         self._median_clock = skew.MajorityClock(view)
+        self._timely_clocks = skew.TimelyClocks()
         self._vault = vault
         self._detector = detector
         self._incarnations = incarnations
@@ -452,9 +453,10 @@ class RootService:
         if verdict.counts:
             now = trio.current_time()
             counted_ms = 0 if node.parent else clock_ms  # a node's clock counts once for the median
-            beat = msgspec.structs.replace(request, now_ms=counted_ms, incarnation=None)
+            timely_ms = counted_ms and self._timely_clocks.read(now, request)
+            beat = msgspec.structs.replace(request, now_ms=timely_ms, incarnation=None)
             self._detector.beat(now, beat)
-            self._median_clock.note(now, node.node_id, counted_ms)
+            self._median_clock.note(now, node.node_id, timely_ms or counted_ms)
         time, settings = self._view.time, read_settings(self._replica.state)
         reply = root.HeartbeatReply(
             epoch=self._view.epoch,

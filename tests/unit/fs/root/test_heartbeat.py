@@ -76,3 +76,19 @@ def test_an_outage_and_its_end_are_each_logged_once(error, after_s, event):
     with structlog.testing.capture_logs() as logs:
         trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     assert [entry["event"] for entry in logs] == [event, "root_reached_again"]
+
+
+def test_a_heartbeat_says_whether_the_previous_one_got_no_reply():
+    leader = Leader()
+    sender = HeartbeatSender(node_id=1, view=View(), leader=leader, started_ms=0, version="1")
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            await nursery.start(sender.run)
+            for error in (None, DeadlineExceeded("no root leader answered"), None):
+                leader.error = error
+                await trio.sleep(3)
+                assert sender.last.follows_failure == bool(error)
+            nursery.cancel_scope.cancel()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

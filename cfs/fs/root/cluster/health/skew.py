@@ -1,6 +1,7 @@
 """Derives the cluster's time from the clocks in the heartbeats, and reports wrong clocks.
 
 The reference is the median of all clocks, because the leader's own clock may be the wrong one.
+A delayed heartbeat looks like a clock that is behind, so only timely ones lead to a report.
 """
 
 from __future__ import annotations
@@ -8,9 +9,10 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from statistics import median_high, median_low
+from typing import NamedTuple
 
 from cfs.core.api.cluster import NodeState
-from cfs.core.api.root import NodeStatus
+from cfs.core.api.root import Heartbeat, NodeStatus
 from cfs.core.times import is_future
 from cfs.fs.membership.trusted_clock import SKEW_MS_MAX
 from cfs.fs.membership.view import ClusterView
@@ -23,10 +25,42 @@ SILENT_MS = 10_000
 
 After that, the clock may have been corrected.
 """
+DELAY_MS_MAX = SKEW_MS_MAX // 2
+"""The longest that a heartbeat may have been under way, if its clock is to be judged."""
 CLOCKS_PER_HEARTBEAT = 3
 """The average number of clocks that one heartbeat of a large cluster causes to be compared."""
 SMALL_CLUSTER = 16
 """The most clocks that are compared again for every heartbeat."""
+
+
+class _Arrival(NamedTuple):
+    at: float
+    sent_ms: int
+    timely: tuple[float, int] | None
+    """The arrival and the clock of the node's last timely heartbeat."""
+
+
+class TimelyClocks:
+    """Reads the nodes' clocks from those heartbeats that cannot have been delayed.
+
+    A node builds a heartbeat after the reply to the previous one, or says that it got none. So the
+    time between two arrivals bounds the delay of the second, unless it is the same one again.
+    """
+
+    def __init__(self) -> None:
+        self._last: dict[int, _Arrival] = {}
+
+    def read(self, now: float, beat: Heartbeat) -> int:
+        """Return the sender's clock at the arrival of its heartbeat, or 0 if that is unknown."""
+        timely = None
+        if (last := self._last.get(beat.node_id)) is not None:
+            is_next = beat.now_ms not in (0, last.sent_ms) and not beat.follows_failure
+            is_timely = is_next and 1000 * (now - last.at) <= DELAY_MS_MAX
+            timely = (now, beat.now_ms) if is_timely else last.timely
+        self._last[beat.node_id] = _Arrival(now, beat.now_ms, timely)
+        if timely is None or (age_ms := round(1000 * (now - timely[0]))) >= SILENT_MS:
+            return 0
+        return timely[1] + age_ms
 
 
 class MajorityClock:

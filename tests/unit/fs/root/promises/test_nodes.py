@@ -2,6 +2,7 @@
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api.incarnations import Incarnation, IncarnationReport
@@ -247,6 +248,38 @@ async def test_a_clock_is_set(stage):
     stage.nodes["s1"].ahead_ms = HOUR_MS
     yield "timedatectl set-ntp true"
     stage.nodes["s1"].ahead_ms = 0
+
+
+async def deliver(stage, delay_s, **fields):
+    """Let a heartbeat of s1 arrive that was built some seconds ago, and return the clock lines."""
+    beat = stage._heartbeat(stage.nodes["s1"])
+    beat = replace(beat, now_ms=beat.now_ms - 1000 * delay_s, **fields)
+    await stage.rpc("root.heartbeat", beat, "storage", "s1")
+    return await stage.lines("clock_wrong")
+
+
+@staged()
+async def test_delayed_heartbeats_are_no_wrong_clock(stage):
+    for outage_s in (8, 60):
+        stage.nodes["s1"].running = False
+        await trio.sleep(outage_s)
+        assert not await deliver(stage, outage_s)
+        assert not await deliver(stage, outage_s), "an attempt is repeated"
+        for _ in range(15):  # a queue in the network
+            assert not await deliver(stage, 7, follows_failure=True)
+            await trio.sleep(1)
+        stage.resume("s1")
+        await trio.sleep(3)
+
+
+@staged()
+async def test_a_wrong_clock_stays_reported_across_a_delayed_heartbeat(stage):
+    stage.nodes["s1"].ahead_ms = -8000
+    await trio.sleep(1)
+    lines = await stage.lines("clock_wrong")
+    assert "s1 is 8 s behind" in lines["clock_wrong"]
+    await stage.stop("s1")
+    assert await deliver(stage, 4) == lines
 
 
 @promise("time_leaped")
