@@ -12,7 +12,9 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
-from cfs.core.errors import NotFound
+from cfs.core.errors import Corrupt, NotFound
+from cfs.core.kv import MemoryStore
+from cfs.core.root.machine import RootMachine
 from cfs.fs.backup import directory as backup_directory
 from cfs.fs.backup.directory import LocalObjects
 from cfs.fs.backup.local_tree import LocalTree
@@ -219,6 +221,45 @@ def test_an_aborted_restore_is_a_whole_node_or_none_and_keeps_its_mark_to_the_en
     whole_node = files_in(top)
     found = outcomes(top, lambda: restore.abort(top, accept_loss=True), read)
     assert found == ({"node", "marked", "empty"}, {"empty"})
+
+
+def restore_from(source, directory, *, is_damaged):
+    """Restore a backup of a new cluster. A damaged one fails after its first group."""
+    state = MemoryStore()
+    RootMachine().apply(state, 1, source.genesis()).unwrap()
+    group = {"index": 5, "term": 1, "pieces": [], "digest": bytes(16).hex()}
+    groups = {"0": group, "1": group | {"pieces": ["missing"] * is_damaged}}
+    with pytest.raises(Corrupt) if is_damaged else contextlib.nullcontext():
+        restore.restore_node(
+            directory,
+            Directory(source.path / "backups"),
+            {"groups": groups},
+            state,
+            source.master_key(),
+            node="",
+            log_file="",
+            show_progress=lambda: contextlib.nullcontext(mock.Mock()),
+            awaits_map=True,
+        )
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_an_interrupted_restore_is_a_whole_node_or_can_be_aborted(top, is_damaged):
+    def stored(path):
+        return {file for file in files_in(path) if not file[0].endswith(("in-use", "lock.mdb"))}
+
+    def read(copy):
+        if NodeDirectory(copy).exists():
+            return "node" if stored(copy) == stored(top) else "part of a node"
+        was_marked = restore.abort(copy)
+        restore.require_empty(copy)
+        left = {name for name in names_in(copy) if not name.startswith("restored.")}
+        return " ".join(left) or ("aborted" if was_marked else "empty")
+
+    source = create(top.with_name("source"))
+    found = outcomes(top, lambda: restore_from(source, top, is_damaged=is_damaged), read)
+    last = "empty" if is_damaged else "node"
+    assert found == ({"empty", "aborted", last}, {last})
 
 
 def test_the_agent_has_its_fallback_before_the_services_get_a_new_release(top):

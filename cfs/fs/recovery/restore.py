@@ -111,6 +111,8 @@ def abort(directory: Path, *, accept_loss: bool = False) -> bool:
     for path in (home.identity_path, *(directory / name for name in _DATA_DIRECTORIES)):
         remove_directory(path)
     for name in (*_NODE_FILES, _MARK):
+        for unfinished in directory.glob(f"{name}.*.new"):  # it may hold a key
+            remove_file(unfinished)
         remove_file(directory / name)
     return True
 
@@ -180,7 +182,6 @@ def restore_node(
                 remove_file(directory / _MARK)
     if awaits_map:
         RealStateFile(directory / AWAITS_MAP).write(b"%d %d" % position)
-    _write_node_directory(NodeDirectory(directory), state, replaced, identity, master)
     write_configuration(
         directory,
         Configuration(
@@ -194,6 +195,8 @@ def restore_node(
             log=LogSection(file=log_file),
         ),
     )
+    # The identity comes last, because it makes the directory a node.
+    _write_node_directory(NodeDirectory(directory), state, replaced, identity, master)
     return replaced
 
 
