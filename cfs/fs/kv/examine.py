@@ -97,6 +97,11 @@ class IntegrityCheck:
             return f"reading it crashes with {signal.Signals(-code).name}"
         return self._output.strip().rpartition("\n")[2]
 
+    @property
+    def had_bus_error(self) -> bool:
+        """Whether the check has ended with SIGBUS, which a full disk can cause as well."""
+        return self._process.returncode == -signal.SIGBUS
+
     def continue_in_background(self, on_damage: Callable[[str], None]) -> None:
         """Await the LMDB integrity check in a thread, and report any damage to a callback."""
 

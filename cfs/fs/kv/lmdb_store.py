@@ -109,6 +109,9 @@ class LmdbStore:
         if self._in_use.exists() and self._file.exists():
             self._examination = IntegrityCheck(path)
             if damage := self._examination.wait(STARTUP_WAIT_S):
+                # Even a reader changes the mapped lock file, which takes new blocks on Btrfs.
+                if self._examination.had_bus_error and self._usage()[1] < _WRITE_BYTES_MAX:
+                    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._file))
                 raise self._damaged(damage)
         self._in_use.touch()
         self._map_bytes = _map_size(self._file, map_bytes, map_bytes_max)

@@ -164,6 +164,23 @@ def test_a_lack_of_memory_is_not_reported_as_damage(
         examine.damage_of(tmp_path)
 
 
+@pytest.mark.parametrize(
+    ("crash", "free", "error"),
+    [("BUS", 0, OSError), ("BUS", 1 << 30, Corrupt), ("SEGV", 0, Corrupt)],
+)
+def test_a_bus_error_on_a_full_disk_is_not_reported_as_damage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, crash: str, free: int, error: type[Exception]
+) -> None:
+    LmdbStore(tmp_path).close()
+    (tmp_path / "in-use").touch()
+    start, command = subprocess.Popen, ["sh", "-c", f"ulimit -c 0; kill -{crash} $$"]
+    monkeypatch.setattr(subprocess, "Popen", lambda _, **options: start(command, **options))
+    monkeypatch.setattr(LmdbStore, "_usage", lambda _: (1 << 40, free))
+    with pytest.raises(error, match="No space left" if error is OSError else f"SIG{crash}"):
+        LmdbStore(tmp_path)
+    assert (tmp_path / "in-use").exists()
+
+
 def test_an_io_error_is_not_reported_as_corruption(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
