@@ -137,6 +137,8 @@ class MasterKeyFile:
         self._is_in_use = is_in_use
         self._checks_start = checks_start
         self._is_wrong = not checks_start
+        self._is_replaced = False
+        """Whether the intact key's file has gone. A later file may get its inode number again."""
         self._intact = _read(path)
         if len(self._intact.data) != MASTER_KEY_BYTES:
             raise Corrupt(f"{path} is no master key")
@@ -152,13 +154,13 @@ class MasterKeyFile:
             self._is_wrong = not self._is_in_use(self._intact.data)
         try:
             found = _read(self._path)
-            if found.inode != self._intact.inode:  # a later file may get the freed number again
-                is_equal = found.data == self._intact.data
-                self._intact = self._intact._replace(inode=found.inode if is_equal else -1)
-            if found.data != self._intact.data:
-                is_new = self._is_wrong or found.inode != self._intact.inode
+            if found.data == self._intact.data:
+                self._intact, self._is_replaced = self._intact._replace(inode=found.inode), False
+            else:
+                self._is_replaced |= found.inode != self._intact.inode
+                is_new = self._is_wrong or self._is_replaced
                 if is_new and len(found.data) == MASTER_KEY_BYTES and self._is_in_use(found.data):
-                    self._intact, self._is_wrong = found, False
+                    self._intact, self._is_wrong, self._is_replaced = found, False, False
                 else:
                     fault = "it is not the key in use"
         except OSError as error:
