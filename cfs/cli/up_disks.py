@@ -11,6 +11,9 @@ from pathlib import Path
 from cfs.cli.commands.add_disk import add_disk
 from cfs.core import levels
 from cfs.core.api.cluster import Profile
+from cfs.core.api.root import Status
+from cfs.core.errors import CfsError
+from cfs.core.place.replicas import mirror_copies, mirror_copies_wanted
 from cfs.fs.disk import media
 from cfs.fs.node.configuration import FILE_NAME
 from cfs.fs.node.process import configuration_of
@@ -31,6 +34,22 @@ def deal(state: Path, disks: Sequence[Path], storages: int) -> Dealt:
     _require_distinct(disks)
     names = (f"storage{at + 1}" for at in range(storages))
     return {name: checked(disks[at::storages], state / name) for at, name in enumerate(names)}
+
+
+def awaits_mirror(state: Path, status: Status) -> bool:
+    """Return whether a lone metadata node lacks copies of its mirror that its disks can hold."""
+    copies = min(mirror_copies(status.map, status.nodes).values(), default=None)
+    if copies is None or status.map.level < levels.META_MIRROR:
+        return False
+    beats = (node.heartbeat for node in status.nodes if node.name == "storage1")
+    disks = (disk for beat in beats if beat and beat.store for disk in beat.store.disks)
+    paths = [Path(disk.name) for disk in disks if disk.usable and not disk.hung]
+    try:
+        is_wanted = configuration_of(state / "meta1").meta.mirror
+        possible = media.count_devices([state / "meta1", *paths]) - 1
+    except (OSError, CfsError):  # the status reports a failed disk or node
+        return False
+    return is_wanted and copies < min(possible, mirror_copies_wanted(status.map))
 
 
 def checked(disks: Sequence[Path], storage: Path) -> tuple[Path, ...]:

@@ -120,10 +120,19 @@ def restore_meta(cluster, key, disks, *options, check=True):
     return cfs("node", "restore-meta", *place, *as_options(disks), *options, check=check)
 
 
+def test_up_returns_when_the_mirror_has_its_copies(tmp_path, new_disk):
+    state, disks = ("--state", tmp_path / "state"), as_options(new_disk() for _ in range(3))
+    try:
+        shown = cfs("up", *state, "--no-mount", *OPTIONS, *disks).stdout
+    finally:
+        cfs("down", *state, check=False)
+    assert "health ok" in shown
+    assert "the metadata is mirrored on 2 data disks" in shown
+
+
 def test_one_machine_loses_a_data_disk_and_then_its_system_disk(tmp_path, new_disk):
     disks = [new_disk() for _ in range(3)]
     with running(tmp_path, *OPTIONS, *as_options(disks)) as cluster:
-        wait_for_mirror(cluster, 2)  # until then, the status covers only the data disks
         assert (
             "can lose no machine, but any 1 disk,"
             in cfs("status", "--dir", cluster.state / "admin").stdout

@@ -62,7 +62,7 @@ READY_S = 60.0
 SETTLE_S = 5.0
 """How long to wait for existing nodes to send a heartbeat to a new leader."""
 HEARTBEAT_WAIT_S = 20.0
-"""How long to wait for a restarted node to send a heartbeat or exit."""
+"""How long to wait for a restarted node to send a heartbeat or exit, and for the mirror."""
 LOG_FILE = "log/node.log"
 OUTPUT_FILE = "log/output.log"
 PORTS_FROM = 10_000
@@ -656,7 +656,8 @@ def _settled_status(state: Path, started: Collection[str], since_ms: int) -> Sta
     """Return the cluster status once it is healthy, or after a timeout (`SETTLE_S`).
 
     First waits for each `started` node to exit or send a heartbeat, because the cluster briefly
-    counts the last heartbeat of a node's previous process as a sign of life.
+    counts the last heartbeat of a node's previous process as a sign of life. It also waits for the
+    copies of the metadata mirror, unless the status says why there are none.
     """
     began = time.monotonic()
     while True:
@@ -668,6 +669,8 @@ def _settled_status(state: Path, started: Collection[str], since_ms: int) -> Sta
             continue
         heard = {n.name for n in status.nodes if n.heartbeat and n.heartbeat.started_ms >= since_ms}
         awaited = any(name not in heard and processes.running(state / name) for name in started)
+        if not awaited and "mirror_missing" not in status.problem_kinds:
+            awaited = up_disks.awaits_mirror(state, status)
         if status.health == "ok" and not awaited:
             return status
         if time.monotonic() >= began + (HEARTBEAT_WAIT_S if awaited else SETTLE_S):

@@ -10,17 +10,20 @@ Pure and deterministic.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from cfs.core.api.cluster import ShardPlacement
+from cfs.core.api.cluster import ClusterMap, ShardPlacement
+from cfs.core.api.root import NodeStatus
 from cfs.core.ids import ROOT_GROUP
 from cfs.core.place.domains import Domains
 
 REPLICAS = 3
 """The fewest replicas that survive the loss of a node."""
 REPLICAS_MAX = 5
+MIRROR_COPIES_MIN = 2
+"""With two copies, the metadata stays protected while a failed disk's copy is replaced."""
 AUTO = 0
 """The value of `meta_replicas` until an administrator sets it."""
 
@@ -30,6 +33,24 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
 
     node_id: int
     domain: str
+
+
+def mirror_copies_wanted(cluster_map: ClusterMap) -> int:
+    """Return the number of mirror copies that a process keeps if it has too few peers."""
+    return max(MIRROR_COPIES_MIN, cluster_map.profile.parity)
+
+
+def mirror_copies(cluster_map: ClusterMap, nodes: Iterable[NodeStatus]) -> dict[str, int]:
+    """Return the mirror copies of each process that has a group's only replica, by its name.
+
+    A process without a heartbeat is left out.
+    """
+    alone = {group.voters[0] for group in cluster_map.groups if len(group.voters) == 1}
+    return {
+        node.name: node.heartbeat.counters.get("mirror_copies", 0)
+        for node in nodes
+        if node.node_id in alone and node.heartbeat
+    }
 
 
 def plan(

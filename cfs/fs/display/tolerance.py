@@ -11,6 +11,7 @@ from collections import defaultdict
 from cfs.core.api.cluster import Node, NodeState, Role
 from cfs.core.api.root import Status
 from cfs.core.place.domains import machine_of
+from cfs.core.place.replicas import mirror_copies
 
 NAMES_MAX = 5
 
@@ -36,7 +37,7 @@ def of_data(status: Status, nodes: int | None, fragments: int | None) -> str:
     disks = _disks(status, nodes if fragments is None else max(0, fragments))
     if not disks:
         return f"{_count(nodes, unit)}, but no disk" if nodes else f"no {unit} or disk"
-    kind = "data disk" if _mirror_copies(status) == 0 else "disk"
+    kind = "data disk" if _fewest_copies(status) == 0 else "disk"
     return f"{_count(nodes, unit)}, {'or' if nodes else 'but'} any {_count(disks, kind)}"
 
 
@@ -62,16 +63,14 @@ def shared_devices(status: Status) -> str:
 
 def _lone_metadata(status: Status) -> str:
     """Describe the copies of metadata that has a single replica."""
-    if copies := _mirror_copies(status):
+    if copies := _fewest_copies(status):
         return f"the metadata is mirrored on {_count(copies, 'data disk')}"
     return "the metadata is on one disk only" if copies == 0 and status.disks_survive else ""
 
 
-def _mirror_copies(status: Status) -> int | None:
+def _fewest_copies(status: Status) -> int | None:
     """Return the fewest copies of any group with a single replica; None if none is known."""
-    alone = {group.voters[0] for group in status.map.groups if len(group.voters) == 1}
-    beats = [node.heartbeat for node in status.nodes if node.node_id in alone and node.heartbeat]
-    return min((beat.counters.get("mirror_copies", 0) for beat in beats), default=None)
+    return min(mirror_copies(status.map, status.nodes).values(), default=None)
 
 
 def _disks(status: Status, fragments: int) -> int:

@@ -19,7 +19,7 @@ from cfs.core.ids import ROOT_GROUP, SERIAL_MAX, ShardId, SiteId, make_ino
 from cfs.core.kv import Reader, ViewableStore
 from cfs.core.meta import keys
 from cfs.core.meta.records import STATE
-from cfs.core.place.replicas import REPLICAS
+from cfs.core.place.replicas import REPLICAS, mirror_copies_wanted
 from cfs.core.root import restore_hold
 from cfs.fs.disk import media
 from cfs.fs.disk.port import Directory
@@ -46,8 +46,6 @@ from cfs.net.periodic import run_periodically
 from cfs.net.supervision import keep_running
 from cfs.net.workers import Worker
 
-COPIES_MIN = 2
-"""With two copies, the metadata stays protected while a failed disk's copy is replaced."""
 POLL_S = 1.0
 STORAGE_DIRECTORIES = ("storage", "storage1")
 """The names that `cfs node join` and `cfs up` give to the storage node beside a metadata node."""
@@ -243,7 +241,7 @@ class MetaMirror(ports.Mirror):
         for group in host.groups.values() if host else ():
             groups += [group.config.voters, group.state.config.voters]
         is_needed = any(len(voters) < REPLICAS and own.intersection(voters) for voters in groups)
-        return max(COPIES_MIN, view.map.profile.parity) if is_needed else 0
+        return mirror_copies_wanted(view.map) if is_needed else 0
 
 
 class SystemHome:

@@ -16,7 +16,7 @@ from cfs.core.api.session import LossReport
 from cfs.core.api.store import StoreStat, WarningKind
 from cfs.core.api.workers import WorkerStatus
 from cfs.core.kv import Reader
-from cfs.core.place.replicas import REPLICAS, size_of
+from cfs.core.place.replicas import REPLICAS, mirror_copies, size_of
 from cfs.core.root import findings, records, sites, snapshots
 from cfs.core.root.findings import FindingState
 from cfs.core.root.records import CertificateRecord, JobRecord, JobState, NodeRecord
@@ -383,14 +383,8 @@ def failing_mirrors(
     cluster_map: ClusterMap, nodes: Iterable[NodeStatus], workers: Iterable[WorkerStatus]
 ) -> list[WorkerStatus]:
     """Return the workers that keep failing to make the first copy of a group's only replica."""
-    alone = {group.voters[0] for group in cluster_map.groups if len(group.voters) == 1}
-    bare = {
-        node.name
-        for node in nodes
-        if node.node_id in alone and node.heartbeat
-        if not node.heartbeat.counters.get("mirror_copies")
-    }
-    return [w for w in workers if w.name == "mirror" and w.failing_s and w.node in bare]
+    copies = mirror_copies(cluster_map, nodes)
+    return [w for w in workers if w.name == "mirror" and w.failing_s and copies.get(w.node) == 0]
 
 
 def missing_mirror(failing: Sequence[WorkerStatus]) -> tuple[Problem, ...]:
