@@ -26,7 +26,7 @@ SILENT_MS = 10_000
 After that, the clock may have been corrected.
 """
 DELAY_MS_MAX = SKEW_MS_MAX // 2
-"""The longest that a heartbeat may have been under way, if its clock is to be judged."""
+"""The longest that a heartbeat may have been in flight, if its clock is to be judged."""
 CLOCKS_PER_HEARTBEAT = 3
 """The average number of clocks that one heartbeat of a large cluster causes to be compared."""
 SMALL_CLUSTER = 16
