@@ -69,6 +69,12 @@ def serve(
         taken.append(await _inherit(directory, link, node.files.client.recovery_log))
         return taken[0].state.files
 
+    def claim_if_revived() -> None:
+        # Commands take the pid file to mean that they may unmount. Until the keeper has the
+        # connection back, it would kill this daemon for that.
+        if link.is_revival:
+            processes.claim(directory)
+
     async def run(nursery: trio.Nursery) -> None:
         nursery.start_soon(link.require_keeper)
         tasks: trio.Nursery = await nursery.start(run_restarting, link)
@@ -110,9 +116,7 @@ def serve(
         beside = EmbeddedGateway(node, directory)
         if not options.read_only and not options.exclusive:
             tasks.start_soon(beside.run)
-        if link.is_revival:  # last, because commands take the pid file to mean that it serves
-            processes.claim(directory)
-        await serve_to_the_end(serve, on_ready, nursery.cancel_scope.cancel)
+        await serve_to_the_end(serve, on_ready, nursery.cancel_scope.cancel, claim_if_revived)
         await beside.stop()
         nursery.cancel_scope.cancel()
 

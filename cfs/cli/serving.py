@@ -25,25 +25,30 @@ MOUNTPOINT_FILE = "mountpoint"
 class _StartedStatus:
     """A trio task status that sets an event when the mount starts serving."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_start: Callable[[], None]) -> None:
         self.event = trio.Event()
+        self._on_start = on_start
 
     def started(self, value: None = None) -> None:
         """Set the event that signals that the mount has started serving."""
         del value
+        self._on_start()
         self.event.set()
 
 
 async def serve_to_the_end(
-    serve: Callable[..., Awaitable[None]], on_ready: Callable[[], None], give_up: Callable[[], None]
+    serve: Callable[..., Awaitable[None]],
+    on_ready: Callable[[], None],
+    give_up: Callable[[], None],
+    on_start: Callable[[], None] = lambda: None,
 ) -> None:
     """Run a mount daemon's main function to completion, so that signals do not abort it.
 
-    `on_ready` is called once the mount is serving.
+    `on_start` is called just before the first request, and `on_ready` in a thread after that.
 
     While it is serving, `serve` handles the first signal. `give_up` aborts it without storing data.
     """
-    status = _StartedStatus()
+    status = _StartedStatus(on_start)
     serving = trio.CancelScope()
 
     async def follow() -> None:

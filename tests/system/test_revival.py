@@ -45,6 +45,18 @@ def fail(*_):
 main()
 """
 """A daemon in which a periodic task fails once a file exists. Its successors are sound."""
+SLOW_TO_HOLD = """
+import time
+from cfs.cli.main import main
+from cfs.fs.gateway.fuse.kernel import keeper, revival
+hold, keeper.MODULE = revival.KeeperLink.hold, "slow_to_hold"
+def slowly(link, *arguments):
+    time.sleep(2 * link.is_revival)
+    hold(link, *arguments)
+revival.KeeperLink.hold = slowly
+main()
+"""
+"""A daemon whose successors get no CPU just before they give the connection to the keeper."""
 WITH_FEW_INODES = """
 from cfs.cli.main import main
 from cfs.fs.gateway.fuse import inode_limit
@@ -500,6 +512,17 @@ def test_unmounting_right_after_a_crash_leaves_no_process(mount, command):
         run(program, *options, mount.point)
     until(lambda: not mount.processes(), seconds=10 * LENIENT, what="the processes exit")
     cfs(*mount.arguments)
+
+
+@pytest.mark.acceptance
+def test_unmounting_waits_until_the_keeper_knows_that_the_successor_serves(unmounted, tmp_path):
+    (tmp_path / "slow_to_hold.py").write_text(SLOW_TO_HOLD)
+    first = unmounted.foreground("-m", "slow_to_hold", env={**os.environ, "PYTHONPATH": tmp_path})
+    assert unmounted.keeper
+    pid = unmounted.kill()
+    first.wait(60)
+    until(lambda: unmounted.daemon not in {None, pid}, seconds=60, what="a new daemon is named")
+    cfs("umount", unmounted.point)
 
 
 @pytest.mark.acceptance

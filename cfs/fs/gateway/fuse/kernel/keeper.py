@@ -244,6 +244,8 @@ class Keeper:
             elif self._terminated and not starting and not in_service():
                 sys.exit(0)  # a daemon that goes on starts another keeper
             elif starting and self._connection and (why := self._is_hopeless(self._connection)):
+                if self._await_message(0):  # it has begun to serve since the last check
+                    continue
                 os.kill(self._pid, signal.SIGKILL)  # it has accepted no request yet
                 return why
 
