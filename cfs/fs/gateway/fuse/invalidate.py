@@ -37,8 +37,10 @@ PAGE = mmap.PAGESIZE
 """The kernel's page size: 4 KiB, or up to 64 KiB on ARM64."""
 TAINTED_S = 0.02
 """How long pages that no lease covers stay cached, so that their reader can make progress."""
-ARRIVAL_PAUSES_S = (0.0, 0.001, 0.002, 0.004, 0.008, 0.016, 0.0)
-"""The pause after each notification that misses an inode which the kernel should have."""
+MISS_PAUSE_S, MISS_PAUSE_MAX_S = 0.001, 0.016
+"""The pause between notifications that miss an inode which the kernel should have; it doubles."""
+ARRIVAL_S = 10.0
+"""Ends the wait for an inode whose entry was never delivered, because its caller was killed."""
 STOP_S = 1.0
 """How long in-flight notifications may take at shutdown before the connection is aborted."""
 _SLEEP = re.compile(rb"\nState:\s+D.*\nvoluntary_ctxt_switches:\s+(\d+)", re.DOTALL)
@@ -203,22 +205,28 @@ class Invalidator:
         """Drop attributes, including those of an entry that its caller has yet to receive.
 
         The kernel creates an inode when the caller wakes up. So one that it does not find is either
-        still to come, with the old attributes, or its FORGET is on the way.
+        still to come, with the old attributes, or its FORGET is on the way. The wait ends with
+        either event.
         """
-        for pause_s in ARRIVAL_PAUSES_S:
+        inodes, pause_s, give_up_at = self._inodes, 0.0, trio.current_time() + ARRIVAL_S
+        while inos and not self._stopped:
+            is_last = trio.current_time() >= give_up_at
             inos = await self._drop_later(inos) if self._needs_thread(inos) else self._drop(inos)
             if inos:
                 await trio.sleep(pause_s)
-                inos = [ino for ino in inos if self._inodes.is_counted(ino)]
-            if not inos or self._stopped:
+                pause_s = min(2 * pause_s or MISS_PAUSE_S, MISS_PAUSE_MAX_S)
+                inos = [ino for ino in inos if inodes.is_counted(ino)]
+            if inos and is_last:
+                LOG.warning("inodes_not_in_kernel", inos=len(inos), first=inos[0])
+                inodes.lose_count(inos)
                 return
 
     def _needs_thread(self, inos: Sequence[int]) -> bool:
         """Return whether even the attributes must not be dropped from the event loop.
 
         With the write-back cache, the kernel may be evicting an inode and waiting to store its
-        times. The kernel may apply the reply to a SETATTR or LINK even after an invalidation, so
-        that caller gets a head start.
+        times. An older kernel may cache the reply to a SETATTR even after an invalidation, so that
+        caller gets a head start.
         """
         return self._inodes.writes_back or not self._inodes.set_here.isdisjoint(inos)
 

@@ -27,7 +27,8 @@ from cfs.fs.client.buffers.losses import Route
 from cfs.fs.client.client import Client
 
 UNKNOWN_COUNT = 1 << 62
-"""The lookup count of an inode that is inherited from a killed daemon; it never reaches zero."""
+"""Stands for a lookup count that is not known, as after a killed daemon; it never reaches zero."""
+_KNOWN_BELOW = UNKNOWN_COUNT // 2
 
 
 class Inodes:
@@ -59,7 +60,7 @@ class Inodes:
         self._kept: dict[int, int | None] = {}
         """The inodes that have been opened, each with the lease of its last open."""
         self.set_here: set[int] = set()
-        """The inodes that have had a reply to SETATTR or LINK since their last invalidation."""
+        """The inodes that have had a reply to SETATTR since their last invalidation."""
         self.tainted: set[int] = set()
         self.ends: dict[int, int] = {}
         """The offset from which a cached page may hold zero padding, by inode."""
@@ -224,7 +225,21 @@ class Inodes:
 
     def is_counted(self, ino: int) -> bool:
         """Return whether the kernel has an inode, is about to have it, or is about to forget it."""
-        return 0 < self._counts.get(ino, 0) < UNKNOWN_COUNT // 2
+        return 0 < self._counts.get(ino, 0) < _KNOWN_BELOW
+
+    def lose_count(self, inos: Iterable[int]) -> None:
+        """Record that these inodes' lookup counts may be wrong."""
+        self._counts.update(dict.fromkeys(inos, UNKNOWN_COUNT))
+
+    def may_cache_reply(self, ino: int, *, overwrites: bool = False) -> bool:
+        """Return whether an invalidation is certain to reach the attributes in an inode's entry.
+
+        It can wait for an entry to arrive only if the count is known. A reply that `overwrites`
+        those of a cached inode is applied even after an invalidation, as for LINK.
+        """
+        if overwrites:
+            return self.writes_back  # no other client changes anything
+        return self._counts.get(ino, 0) < _KNOWN_BELOW
 
     def may_keep(self, ino: int, lease: int | None) -> bool:
         """Return whether an open may keep the page cache, because the lease was held throughout."""

@@ -8,7 +8,7 @@ import pytest
 import trio
 import trio.testing
 
-from cfs.fs.gateway.fuse.invalidate import Invalidator
+from cfs.fs.gateway.fuse.invalidate import ARRIVAL_S, Invalidator
 from cfs.fs.gateway.fuse.known_inodes import UNKNOWN_COUNT, Inodes
 from tests import idle_clock
 
@@ -258,13 +258,16 @@ def test_the_notifications_and_threads_of_a_recall(state: str, expected: list[st
 
 
 @pytest.mark.parametrize("method", ["invalidate", "let_go", "drop_attributes"])
-def test_an_inode_that_reaches_the_kernel_late_is_still_invalidated(method: str) -> None:
+@pytest.mark.parametrize("late_s", [0.01, 8.0])
+def test_an_inode_that_reaches_the_kernel_late_is_still_invalidated(
+    method: str, late_s: float
+) -> None:
     inodes, dropped = Inodes(), []
     inodes.looked_up(7)
     clock = trio.testing.MockClock(autojump_threshold=0)
 
     def notify(ino, _attributes_only):
-        if clock.current_time() < 0.01:
+        if clock.current_time() < late_s:
             raise FileNotFoundError
         dropped.append(ino)
 
@@ -274,8 +277,27 @@ def test_an_inode_that_reaches_the_kernel_late_is_still_invalidated(method: str)
             invalidator.start(nursery)
             await getattr(invalidator, method)(7 if method == "invalidate" else [7])
             assert 7 in dropped
+            assert inodes.may_cache_reply(7)
 
     trio.run(main, clock=clock)
+
+
+def test_an_inode_that_never_arrives_is_waited_for_once_and_then_not_cached() -> None:
+    inodes = Inodes()
+    inodes.looked_up(7)
+
+    def notify(_ino, _attributes_only):
+        raise FileNotFoundError
+
+    async def main() -> None:
+        invalidator = Invalidator(inodes, notify)
+        for _ in range(2):
+            await invalidator.let_go([7])
+            assert ARRIVAL_S <= trio.current_time() < ARRIVAL_S + 1
+        assert inodes.is_cached(7)
+        assert not inodes.may_cache_reply(7)
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
 def test_an_evicted_inode_is_not_waited_for() -> None:

@@ -155,7 +155,7 @@ class Contents(Handlers):
         await self.prefetcher.wait_idle(attr.ino)  # the file may already have existed
         self.replies.journals.named(attr.ino, parent, name)
         opened = self._opened(fh, attr.ino, flags, request.pid)
-        return self.entry(attr, parent, name) + opened
+        return self.entry(attr, parent, name, overwrites=True) + opened
 
     def read(self, request: Request) -> HandlerResult:
         """Handle the FUSE READ request."""

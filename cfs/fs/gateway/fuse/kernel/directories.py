@@ -274,7 +274,8 @@ class Directories(Handlers):
                 self.replies.record_entry(attr, parent, name)
                 name_s = self.entries.grant_timeout(parent, name, left_s, raced=None)
                 attr = self.replies.visible(attr, parent)
-                entry = message.entry(attr, name_s, self.attr_s(ino), renumber=page.renumber)
+                attr_s = self.replies.entry_attr_s(ino)
+                entry = message.entry(attr, name_s, attr_s, renumber=page.renumber)
             page.add(ino, listed.cookie, listed.kind, name, entry)
 
     def _add_buffered(self, page: _Page, listing: _Listing) -> bool:

@@ -91,9 +91,7 @@ class Names(Handlers):
         return self._named(attr, parent, name)
 
     def _named(self, attr: Attr, parent: int, name: bytes) -> bytes:
-        if self.inodes.is_cached(attr.ino):
-            self.inodes.set_here.add(attr.ino)
-        return self.entry(attr, parent, name)
+        return self.entry(attr, parent, name, overwrites=True)
 
     def forget(self, request: Request) -> HandlerResult:
         """Handle the FUSE FORGET request."""

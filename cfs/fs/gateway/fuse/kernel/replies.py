@@ -74,6 +74,10 @@ class Replies:
         unsettled = self.invalidator.pending(ino) or ino in self.entries.guarded
         return 0.0 if unsettled else self.files.trust_left_s(ino)
 
+    def entry_attr_s(self, ino: int, *, overwrites: bool = False) -> float:
+        """Like `attr_s`, for a reply that an invalidation can overtake (`may_cache_reply`)."""
+        return self.attr_s(ino) if self.inodes.may_cache_reply(ino, overwrites=overwrites) else 0.0
+
     def visible(self, attr: Attr, parent: int = 0) -> Attr:
         """Return the attributes to send to the kernel, with an entry of `parent` if that is set."""
         attr = self.page_writes.shown(attr)
@@ -131,20 +135,30 @@ class Replies:
             parent, name, left_s, raced=raced, is_directory=is_directory
         )
 
-    def entry(self, attr: Attr, parent: int, name: bytes, *, thread: int | None = None) -> bytes:
+    def entry(
+        self,
+        attr: Attr,
+        parent: int,
+        name: bytes,
+        *,
+        thread: int | None = None,
+        overwrites: bool = False,
+    ) -> bytes:
         """Encode a directory entry reply and increment the inode's lookup count.
 
-        `thread` is the sender of a LOOKUP, which may be revalidating a cached entry.
+        `thread` is the sender of a LOOKUP, which may be revalidating a cached entry. `overwrites`
+        marks a LINK, or a CREATE that may have found an existing file.
         """
         ino = attr.ino
         if ino == self.root:  # `..` of a directory that the kernel found by its file handle
             return message.root_entry(self.visible(attr), renumber=self.renumber)
         raced = thread if thread is not None and self.inodes.is_cached(ino) else None
+        attr_s = self.entry_attr_s(ino, overwrites=overwrites and self.inodes.is_cached(ino))
         self.record_entry(attr, parent, name)
         return message.entry(
             self.visible(attr, parent),
             self.entry_s(parent, name, ino, raced=raced, is_directory=stat.S_ISDIR(attr.mode)),
-            self.attr_s(ino),
+            attr_s,
             renumber=self.renumber,
         )
 

@@ -188,12 +188,19 @@ class FuseHandlers(pyfuse3.Operations):
         self.inodes.reported(attr, set_here=set_here)
         return self._attributes(attr)
 
-    async def _entry(self, attr: Attr) -> pyfuse3.EntryAttributes:
-        """Return a directory entry for the kernel and increment its lookup count."""
+    async def _entry(self, attr: Attr, *, overwrites: bool = False) -> pyfuse3.EntryAttributes:
+        """Return a directory entry for the kernel and increment its lookup count.
+
+        `overwrites` marks a LINK, or a CREATE that may have found an existing file.
+        """
         await self.invalidator.before_size(attr.ino, attr.size)
+        entry = self._attributes(attr)
+        overwrites = overwrites and self.inodes.is_cached(attr.ino)
+        if not self.inodes.may_cache_reply(attr.ino, overwrites=overwrites):
+            entry.attr_timeout = 0
         self._looked_up(attr)
         self.inodes.reported(attr)
-        return self._attributes(attr)
+        return entry
 
     def _looked_up(self, attr: Attr) -> None:
         self.inodes.looked_up(attr.ino)
@@ -331,9 +338,9 @@ class FuseHandlers(pyfuse3.Operations):
         self, inode: int, new_parent_inode: int, new_name: bytes, ctx: Any
     ) -> pyfuse3.EntryAttributes:
         parent = self._inode_of(new_parent_inode)
-        return await self._entry(
-            await self.files.link(self._inode_of(inode), parent, new_name, caller=self._caller(ctx))
-        )
+        ino, caller = self._inode_of(inode), self._caller(ctx)
+        linked = await self.files.link(ino, parent, new_name, caller=caller)
+        return await self._entry(linked, overwrites=True)
 
     @translate_errors
     async def unlink(self, parent_inode: int, name: bytes, ctx: Any) -> None:
@@ -395,8 +402,8 @@ class FuseHandlers(pyfuse3.Operations):
             cookie = COOKIE_START
         elif cookie == COOKIE_PARENT:
             cookie = COOKIE_START
-        inside = listing.seek(cookie)
-        while True:
+        inside, has_entries = listing.seek(cookie), False
+        while not has_entries:  # a recall waits for their arrival, and the next batch may need it
             if not inside:
                 listing.entries = await self.files.readdir(fh, cookie, prompt=True)
                 listing.index = 0
@@ -404,27 +411,30 @@ class FuseHandlers(pyfuse3.Operations):
                     return
             while listing.index < len(listing.entries):
                 listed = listing.entries[listing.index]
-                if not await self._add_entry(listed, token):
+                if (added := await self._add_entry(listed, token)) is None:
                     return
+                has_entries |= added
                 cookie = listed.cookie
                 listing.index += 1
             inside = False
 
-    async def _add_entry(self, listed: Listed, token: Any) -> bool:
-        """Add an entry to a readdir reply, unless it is deleted; return False if that is full.
+    async def _add_entry(self, listed: Listed, token: Any) -> bool | None:
+        """Add an entry to a readdir reply; return False if it is deleted, and None if that is full.
 
         pyfuse3 cannot omit delayed attributes. But Linux lists an entry that has no file type,
         caches nothing of it, and forgets its inode at once.
         """
         if (attr := self.files.fresh(listed)) is not None:
             entry = await self._report(attr)
+            if not self.inodes.may_cache_reply(attr.ino):
+                entry.attr_timeout = 0
         elif listed.is_delayed:
             entry = pyfuse3.EntryAttributes()
             entry.st_ino, entry.st_mode = self._node_of(listed.ino), 0
         else:
-            return True
-        if not pyfuse3.readdir_reply(token, listed.name, entry, listed.cookie):
             return False
+        if not pyfuse3.readdir_reply(token, listed.name, entry, listed.cookie):
+            return None
         if attr is None:
             self.inodes.looked_up(listed.ino)
         else:
@@ -481,7 +491,7 @@ class FuseHandlers(pyfuse3.Operations):
         fh, attr = await self.permissions.create_file(
             ctx, (self._inode_of(parent_inode), name), mode, flags, ctx.umask
         )
-        info, entry = self._info(fh, attr.ino, flags), await self._entry(attr)
+        info, entry = self._info(fh, attr.ino, flags), await self._entry(attr, overwrites=True)
         self._note_name(attr.ino, self._inode_of(parent_inode), name)
         return info, entry
 
