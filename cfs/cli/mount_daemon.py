@@ -69,12 +69,6 @@ def serve(
         taken.append(await _inherit(directory, link, node.files.client.recovery_log))
         return taken[0].state.files
 
-    def claim_if_revived() -> None:
-        # Commands take the pid file to mean that they may unmount. Until the keeper has the
-        # connection back, it would kill this daemon for that.
-        if link.is_revival:
-            processes.claim(directory)
-
     async def run(nursery: trio.Nursery) -> None:
         nursery.start_soon(link.require_keeper)
         tasks: trio.Nursery = await nursery.start(run_restarting, link)
@@ -116,11 +110,21 @@ def serve(
         beside = EmbeddedGateway(node, directory)
         if not options.read_only and not options.exclusive:
             tasks.start_soon(beside.run)
-        await serve_to_the_end(serve, on_ready, nursery.cancel_scope.cancel, claim_if_revived)
+        on_start = functools.partial(_claim_if_revived, directory, link)
+        await serve_to_the_end(serve, on_ready, nursery.cancel_scope.cancel, on_start)
         await beside.stop()
         nursery.cancel_scope.cancel()
 
     run_until_signal(directory, run, name="client", claim=not inherits)
+
+
+def _claim_if_revived(directory: Path, link: KeeperLink) -> None:
+    """Write a new daemon's pid file, which commands take to mean that they may unmount.
+
+    The keeper must have the connection back by then, or it would kill this daemon for that.
+    """
+    if link.is_revival:
+        processes.claim(directory)
 
 
 def _is_reader(node: ClientNode, view: View) -> bool:
