@@ -110,5 +110,6 @@ async def _cluster_certificate(cluster: Cluster, names: list[str], nursery: trio
     certificate = ClusterCertificate(
         names, issue, lambda: process.view.map.authority, process.clock
     )
+    process.view.watch(lambda _map: certificate.check_authority())
     await nursery.start(certificate.run)
     return certificate.context

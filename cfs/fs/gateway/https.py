@@ -23,7 +23,9 @@ from cfs.net.workers import Worker
 RENEW_S = WEB_VALID_S // 4
 """Renewal interval: a quarter of the shortest lifetime, leaving time for outages."""
 POLL_S = 60.0
-"""Interval for checking whether the CA has changed, and for retrying a failed renewal."""
+"""Interval for checking whether a renewal is due. A change of the CA does not wait for it."""
+RETRY_S = 5.0
+"""Pause after a failed renewal."""
 
 
 class FileCertificate:
@@ -32,23 +34,32 @@ class FileCertificate:
     def __init__(self, certificate: Path, key: Path | None) -> None:
         """Load the certificate and its private key. Raises Malformed if they are invalid."""
         self._files = (certificate,) if key is None else (certificate, key)
+        self._key = key
         self._seen = self._stamps()
+        self._failure: tuple[object, str] | None = None
         self._context = self._read()
 
     def context(self) -> ssl.SSLContext:
-        """Return the TLS context for the next handshake; the last good one if a reload fails."""
+        """Return the TLS context for the next handshake; the last good one if a reload fails.
+
+        A failed reload is repeated at every handshake, because its cause can end without a change
+        of the files, as with their permissions or a lack of descriptors.
+        """
         stamps = self._stamps()
         if stamps != self._seen:
-            self._seen = stamps
             try:
-                self._context = self._read()
-                LOG.info("certificate_read", file=str(self._files[0]))
+                self._context = self._read(password=b"")  # a prompt would block the event loop
             except Malformed as error:
-                LOG.error(
-                    "certificate_not_read",
-                    error=str(error),
-                    advice="the previous certificate stays in use",
-                )
+                if self._failure != (stamps, str(error)):
+                    self._failure = stamps, str(error)
+                    LOG.error(
+                        "certificate_not_read",
+                        error=str(error),
+                        advice="the previous certificate stays in use",
+                    )
+            else:
+                self._seen, self._failure = stamps, None
+                LOG.info("certificate_read", file=str(self._files[0]))
         return self._context
 
     def _stamps(self) -> tuple[tuple[int, int], ...]:
@@ -58,10 +69,10 @@ class FileCertificate:
             return ()
         return tuple((status.st_mtime_ns, status.st_ino) for status in stats)
 
-    def _read(self) -> ssl.SSLContext:
+    def _read(self, password: bytes | None = None) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         try:
-            context.load_cert_chain(*self._files)
+            context.load_cert_chain(self._files[0], self._key, password)
         except (OSError, ssl.SSLError) as error:
             raise Malformed(
                 f"cannot load a certificate and its key from {self._files[0]}: "
@@ -89,6 +100,7 @@ class ClusterCertificate:
         self._clock = clock
         self._renew_at_s = 0.0
         self._issuer = 0
+        self._replaced = trio.Event()
         self._context: ssl.SSLContext | None = None
 
     def context(self) -> ssl.SSLContext:
@@ -96,23 +108,34 @@ class ClusterCertificate:
         assert self._context is not None, "`run` has not started"
         return self._context
 
+    def check_authority(self) -> None:
+        """Renew the certificate now if the CA has changed; call this for every new cluster map."""
+        if self._issuer != self._authority():
+            self._replaced.set()
+
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Obtain a certificate and keep renewing it. Raises only if the first request fails."""
         await self._renew()
         task_status.started()
 
         async def step() -> None:
-            if self._now_s() < self._renew_at_s and self._issuer == self._authority():
+            if self._is_due():
+                await self._renew()
                 return
-            await self._renew()
+            self._replaced = trio.Event()
+            with trio.move_on_after(POLL_S):
+                await self._replaced.wait()
 
         await run_periodically(
             step,
-            POLL_S,
-            wait_first=True,
+            lambda: 0.0,
+            retry_s=RETRY_S,
             worker=Worker("web-certificate"),
             failure_event="web_certificate_not_renewed",
         )
+
+    def _is_due(self) -> bool:
+        return self._now_s() >= self._renew_at_s or self._issuer != self._authority()
 
     def _now_s(self) -> float:
         return self._clock.time_ns() / 1e9

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import shutil
+import ssl
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import trio
@@ -12,7 +14,7 @@ import trio.testing
 
 from cfs.core.api.root import MakeWebCertificate, WebCertificate
 from cfs.core.errors import Malformed, Refused, Unavailable
-from cfs.fs.gateway.https import RENEW_S, ClusterCertificate, FileCertificate
+from cfs.fs.gateway.https import RENEW_S, RETRY_S, ClusterCertificate, FileCertificate
 from cfs.fs.root.cluster.keys import web_names
 from cfs.net.certificates import Authority, make_request, new_key, subject_of
 
@@ -44,6 +46,23 @@ def test_a_file_is_read_again_when_it_changes(tmp_path: Path) -> None:
     assert certificate.context() is not second
     with pytest.raises(Malformed, match="cannot load a certificate and its key"):
         FileCertificate(Path(shutil.copy(os.devnull, tmp_path / "empty")), None)
+
+
+def test_a_file_that_was_unreadable_is_tried_again(tmp_path: Path) -> None:
+    file = tmp_path / "a.pem"
+    write(file, "one.example")
+    certificate = FileCertificate(file, None)
+    first = certificate.context()
+    write(file, "two.example")
+    with (
+        mock.patch.object(ssl.SSLContext, "load_cert_chain", side_effect=PermissionError),
+        mock.patch("cfs.fs.gateway.https.LOG") as log,
+    ):
+        assert [certificate.context() for _ in range(3)] == [first] * 3
+    assert log.error.call_count == 1
+    second = certificate.context()
+    assert second is not first
+    assert certificate.context() is second
 
 
 def test_an_https_certificate_grants_no_cluster_membership() -> None:
@@ -87,9 +106,19 @@ def test_the_certificate_is_renewed_on_schedule_and_when_the_ca_changes() -> Non
             await trio.sleep(120)
             assert len(issued_at) == 2
             authority = 2
-            await trio.sleep(120)
+            certificate.check_authority()
+            await trio.testing.wait_all_tasks_blocked()
             assert len(issued_at) == 3
             assert certificate.context() is not first
+            certificate.check_authority()
+            await trio.sleep(120)
+            assert len(issued_at) == 3
+            authority, reachable = 3, False
+            certificate.check_authority()
+            await trio.sleep(1)
+            reachable = True
+            await trio.sleep(RETRY_S)
+            assert len(issued_at) == 4
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
