@@ -151,7 +151,7 @@ class TestWhileItRuns:
         clients = served.clients(key)
         for one in clients:
             one.list_buckets()
-        admin(cluster, "s3", "key", "remove", key["access"])
+        assert "no longer accept it" in admin(cluster, "s3", "key", "remove", key["access"])
 
         def is_refused(one):
             try:
@@ -160,7 +160,7 @@ class TestWhileItRuns:
                 return error.response["Error"]["Code"] == "InvalidAccessKeyId"
             return False
 
-        until(lambda: all(map(is_refused, clients)), seconds=WAIT_S, what=served.log)
+        assert all(map(is_refused, clients))
 
     def test_the_processes_together_keep_to_the_limit_of_a_volume(self, cluster, served):
         rate, each = 10, 12
@@ -245,3 +245,12 @@ def test_every_process_renews_its_certificates_for_a_new_ca(cluster, key, tmp_pa
         until(create_buckets, seconds=2 * WAIT_S, what=served.log)
         assert served.children() == children
         until(lambda: all(served.puts().values()), seconds=WAIT_S, what=served.puts)
+
+
+@pytest.mark.acceptance
+def test_a_removed_key_is_not_called_refused_while_a_gateway_hangs(cluster):
+    with several(cluster) as served:
+        until(lambda: "s3" in admin(cluster, "gateway", "list"), seconds=WAIT_S, what=served.log)
+        access = new_key(cluster)["access"]
+        with paused(served.process.pid):
+            assert "may still accept it" in admin(cluster, "s3", "key", "remove", access)

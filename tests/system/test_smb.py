@@ -393,7 +393,7 @@ def test_removing_a_user_ends_only_that_users_sessions(office):
             sessions[name] = stack.enter_context(session)
             session.stdin.write(f"mkdir {name}\n".encode())
             until((office.top / name).exists, seconds=60, what=f"{name} is logged in")
-        cfs("smb", "user", "remove", "bob", "--json", *office.admin)
+        assert not cfs("smb", "user", "remove", "bob", "--json", *office.admin).stderr
         until(lambda: len(connections().splitlines()) == 1, seconds=60, what=connections)
         sessions["ann"].communicate(b"mkdir later\n", timeout=60)
     assert (office.top / "later").is_dir()

@@ -21,7 +21,7 @@ from cfs.cli.gateway_volumes import (
 from cfs.cli.location import ADMIN, Administrator
 from cfs.cli.output.gateways import print_table
 from cfs.cli.output.report import Json, report
-from cfs.cli.propagation import wait_for_exports
+from cfs.cli.propagation import wait_for_gateways
 from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.gateways import GATEWAYS_LEVEL, Export
@@ -77,7 +77,7 @@ def add(
         insecure_ports=insecure_ports,
     )
     reply = call_admin(directory, request)
-    _report("added", "is exported to", reply, as_json=as_json)
+    _report(directory, "added", "is exported to", reply, as_json=as_json)
     warn_about_gateways(directory, "nfs", _volume_of(reply.exports[0]))
 
 
@@ -123,7 +123,13 @@ def remove(
     Clients that have it mounted lose access. They keep their locks; see `cfs nfs unlock`.
     """
     request = admin.NfsExportRemove(path=cluster_path(path, volume), networks=_networks(to or []))
-    _report("removed", "is no longer exported to", call_admin(directory, request), as_json=as_json)
+    _report(
+        directory,
+        "removed",
+        "is no longer exported to",
+        call_admin(directory, request),
+        as_json=as_json,
+    )
 
 
 @app.command()
@@ -180,8 +186,10 @@ def _networks_of(text: str) -> list[str]:
     return sorted({str(ip_network(row[4][0])) for row in found})
 
 
-def _report(result: str, verb: str, reply: admin.NfsExports, *, as_json: bool) -> None:
-    wait_for_exports()
+def _report(
+    directory: Path, result: str, verb: str, reply: admin.NfsExports, *, as_json: bool
+) -> None:
+    wait_for_gateways(directory, "nfs")
     path, networks = reply.exports[0].path, [export.network for export in reply.exports]
     message = f"{one_line(path)} {verb} {', '.join(networks)}"
     report(result, message, as_json=as_json, path=path, networks=networks, changed=reply.changed)

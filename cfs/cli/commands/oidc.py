@@ -92,7 +92,7 @@ def set_provider(
         call_admin(directory, admin.OidcCheck(name=name))
     except Refused as error:
         typer.echo(f"! {one_line(str(error))}; see cfs oidc check {name}", err=True)
-    wait_for_gateways()
+    wait_for_gateways(directory)
     message = f"provider {name} is set{_ENDED * ended}"
     report("set", message, as_json=as_json, name=name, ended_sessions=ended)
 
@@ -123,7 +123,7 @@ def remove_provider(
 ) -> None:
     """Remove a provider and its rules, and wait until its sessions have ended."""
     call_admin(directory, admin.OidcProviderRemove(name=name))
-    wait_for_gateways()
+    wait_for_gateways(directory)
     message = f"provider {name} is removed, with its rules and sessions"
     report("removed", message, as_json=as_json, name=name)
 
@@ -206,7 +206,7 @@ def add_rule(
     if not role:
         warn_about_gateways(directory, "s3", volume)
     if ended or not role:
-        wait_for_gateways()
+        wait_for_gateways(directory)
     message = f"rule {name} is in effect{_ENDED * ended}"
     report("added", message, as_json=as_json, name=name, ended_sessions=ended)
 
@@ -234,7 +234,7 @@ def list_rules(*, directory: Administrator = ADMIN, as_json: Json = False) -> No
 def remove_rule(name: RuleName, *, directory: Administrator = ADMIN, as_json: Json = False) -> None:
     """Remove a rule, and wait until its sessions have ended."""
     call_admin(directory, admin.OidcRuleRemove(name=name))
-    wait_for_gateways()
+    wait_for_gateways(directory)
     report("removed", f"rule {name} is removed, with its sessions", as_json=as_json, name=name)
 
 

@@ -44,7 +44,7 @@ def review(
         for number, _ in reviews.values():
             call_admin(directory, admin.JobControl(id=number, action="cancel"))
         if POLICIES in reviews:
-            wait_for_gateways()
+            wait_for_gateways(directory)
         report("reviewed", "the review is done", as_json=as_json, changed=True)
     else:
         report_review(_joined(reviews), as_json=as_json)

@@ -96,7 +96,7 @@ def defaults(
     request = admin.S3DefaultsShow() if private is None else admin.S3DefaultsSet(private=private)
     is_private = call_admin(directory, request).private
     if private is not None:
-        wait_for_gateways()
+        wait_for_gateways(directory)
     message = "private to their owner" if is_private else "shared: every user can read them"
     outcome = "shown" if private is None else "set"
     report(outcome, f"new buckets are {message}", as_json=as_json, private=is_private)
@@ -274,8 +274,11 @@ def remove_key(
     """Revoke an access key with its temporary keys, and wait until the gateways reject them."""
     rows = call_admin(directory, admin.S3KeyList()).keys
     call_admin(directory, admin.S3KeyRemove(access=access))
-    wait_for_gateways()
-    message = f"{one_line(access)} is removed; gateways no longer accept it"
+    message = f"{one_line(access)} is removed; " + (
+        "gateways no longer accept it"
+        if wait_for_gateways(directory)
+        else "some gateways may still accept it"
+    )
     holders = {(row.volume, row.user) for row in rows if row.s3_user and row.access == access}
     others = [r.access for r in rows if r.s3_user and (r.volume, r.user) in holders]
     if others := [other for other in others if other != access]:
@@ -291,5 +294,9 @@ def revoke_temporary(directory: Administrator = ADMIN, as_json: Json = False) ->
     from.
     """
     call_admin(directory, admin.S3SessionsRevoke())
-    wait_for_gateways()
-    report("revoked", "all temporary keys and single sign-on sessions have ended", as_json=as_json)
+    message = "all temporary keys and single sign-on sessions " + (
+        "have ended"
+        if wait_for_gateways(directory)
+        else "are revoked; some gateways may still accept them"
+    )
+    report("revoked", message, as_json=as_json)

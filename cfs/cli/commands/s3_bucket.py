@@ -174,6 +174,7 @@ def set_bucket(
         _define(directory, name, inside, public, volume)
     if changes_settings and (job := _manage(directory, volume, lambda b: b.change(name, change))):
         follow(directory, job, as_json=as_json)
+    warn_about_policy(change.policy)
     plain = admin.S3BucketRow(name=name, path="", public=False, volume=volume or DEFAULT_NAME)
     updated = next((b for b in _with_settings(directory, plain.volume) if b.name == name), plain)
     message = f"bucket {one_line(name)} is {_where(updated)}, access: {_readers(updated)}"
@@ -187,7 +188,7 @@ def _define(directory: Path, name: str, path: str | None, public: bool | None, v
     volume = "" if volume == DEFAULT_NAME else volume  # which leaders of older releases refuse
     call_admin(directory, admin.S3BucketSet(name=name, path=path, public=public, volume=volume))
     warn_about_gateways(directory, "s3", volume)
-    wait_for_gateways()
+    wait_for_gateways(directory)
     if any(b.public for b in _with_settings(directory, volume or DEFAULT_NAME) if b.name == name):
         _manage(directory, volume, lambda buckets: buckets.publish(name))
 
@@ -250,7 +251,7 @@ def remove(
 ) -> None:
     """End a bucket's mapping and public access, keeping its directory and files."""
     call_admin(directory, admin.S3BucketRemove(name=name, volume=volume))
-    wait_for_gateways()
+    wait_for_gateways(directory)
     message = f"removed the settings of bucket {one_line(name)}; its files are unchanged"
     report("removed", message, as_json=as_json, name=name)
 
@@ -264,6 +265,14 @@ def _manage(directory: Path, volume: str, work: Callable[[BucketAdmin], Awaitabl
             return await work(buckets)
 
     return run_once(run)
+
+
+def warn_about_policy(text: str | None) -> None:
+    """Print a warning if the variables of an accepted policy have no effect."""
+    from cfs.fs.gateway.s3.auth import policy_variables  # noqa: PLC0415 - slow import
+
+    for warning in policy_variables.version_warnings(text):
+        typer.echo(f"! {warning}", err=True)
 
 
 def read_document(option: str, value: str | None) -> str | None:

@@ -106,7 +106,7 @@ def import_minio(
             is_alone = run_once(job.copy, names, present, not wanted)
     if imported and (imported.leftovers or imported.affected):
         _end_leftovers(directory, imported.leftovers, tally, is_alone=is_alone)
-        wait_for_gateways()
+        wait_for_gateways(directory)
     warn_about_gateways(directory, "s3", "" if volume == DEFAULT_NAME else volume)
     counts = tally.counts
     report("imported", _summary(counts), as_json=as_json, **dataclasses.asdict(counts))

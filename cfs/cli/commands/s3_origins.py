@@ -33,7 +33,7 @@ def origins(
         raise ConfigurationError("--none removes all origins; omit it, or the origins")
     if changes := bool(allowed or none):
         reply = call_admin(directory, admin.S3OriginsSet(origins=tuple(allowed or ())))
-        wait_for_gateways()
+        wait_for_gateways(directory)
     else:
         reply = call_admin(directory, admin.S3OriginsShow())
     message = (

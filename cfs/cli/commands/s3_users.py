@@ -10,7 +10,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from cfs.cli.commands.s3_bucket import read_document
+from cfs.cli.commands.s3_bucket import read_document, warn_about_policy
 from cfs.cli.commands.snapshot import call_admin
 from cfs.cli.location import ADMIN, Administrator
 from cfs.cli.output.gateways import print_table
@@ -285,7 +285,7 @@ def change(directory: Path, request: admin.Request[admin.S3Change]) -> tuple[str
     """Make a change, and return the ids of the affected keys once the gateways apply it."""
     affected = call_admin(directory, request).affected
     if affected:
-        wait_for_gateways()
+        wait_for_gateways(directory)
     return affected
 
 
@@ -294,7 +294,9 @@ def read_policy(option: str, value: str | None) -> str | None:
     from cfs.fs.gateway.s3.auth import identity_policy  # noqa: PLC0415 - slow import
 
     text = read_document(option, value)
-    return text and identity_policy.accept(text)
+    text = text and identity_policy.accept(text)
+    warn_about_policy(text)
+    return text
 
 
 def _attachment(

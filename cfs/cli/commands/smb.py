@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import sys
-import time
 from pathlib import Path
 from typing import Annotated
 
@@ -25,11 +24,12 @@ from cfs.cli.gateway_volumes import (
 from cfs.cli.location import ADMIN, Administrator
 from cfs.cli.output.gateways import print_table
 from cfs.cli.output.report import Json, report
+from cfs.cli.propagation import wait_for_gateways
 from cfs.cli.smb_passwords import PasswordStdin, read_password
 from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.quota import TREE
-from cfs.core.api.smb import POLL_S, Share, check_share, share_key
+from cfs.core.api.smb import Share, check_share, share_key
 from cfs.core.api.volumes import split_path
 from cfs.core.errors import Refused
 from cfs.fs.display.escaping import one_line, stored_path
@@ -37,9 +37,6 @@ from cfs.fs.gateway.smb.passwords import nt_hash
 from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.quantity import parse_size
 from cfs.fs.node.s3_identity import Identity, group_id, identity_of
-
-RELOAD_S = 1.5
-"""Time allowed for a gateway to reload Samba after its poll."""
 
 app = typer.Typer(help="Manage SMB shares, users and the domain.", no_args_is_help=True)
 shares = typer.Typer(help="Add, list and remove SMB shares.", no_args_is_help=True)
@@ -139,7 +136,7 @@ def add_share(
     has_lists = writers or readers or admins or _has_lists(directory, name)
     audience = f" to {_users_of(writers, readers, admins)}" if has_lists else ""
     if changed := call_admin(directory, request).changed:
-        _wait_for_gateways()
+        wait_for_gateways(directory, "smb")
     report(
         "added",
         f"share {name} serves {one_line(path)}{audience}",
@@ -212,7 +209,7 @@ def list_shares(
 def remove_share(name: ShareName, directory: Administrator = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
     """Remove a share and disconnect its clients. The files are kept."""
     call_admin(directory, admin.SmbShareRemove(name=name))
-    _wait_for_gateways()
+    wait_for_gateways(directory, "smb")
     report("removed", f"share {name} is removed", as_json=as_json, name=name)
 
 
@@ -264,7 +261,7 @@ def add_user(
         name=name, uid=uid, gid=gid, groups=groups, secret=secret, volume=volume
     )
     if changed := call_admin(directory, request).changed:
-        _wait_for_gateways()
+        wait_for_gateways(directory, "smb")
     report(
         "added",
         f"SMB user {name} acts as uid {uid}, gid {gid}"
@@ -314,7 +311,7 @@ def remove_user(name: UserName, directory: Administrator = ADMIN, as_json: Json 
     """Remove an SMB user and disconnect the user's sessions."""
     name = name.lower()
     call_admin(directory, admin.SmbUserRemove(name=name))
-    _wait_for_gateways()
+    wait_for_gateways(directory, "smb")
     report("removed", f"SMB user {name} is removed", as_json=as_json, name=name)
 
 
@@ -335,7 +332,3 @@ def _admitted(names: list[str] | None) -> tuple[str, ...]:
 def _users_of(allow: tuple[str, ...], allow_read: tuple[str, ...], admins: tuple[str, ...]) -> str:
     admitted = (*allow, *(f"{name} (read)" for name in allow_read)) or ("everyone",)
     return ", ".join((*admitted, *(f"{name} (admin)" for name in admins)))
-
-
-def _wait_for_gateways() -> None:
-    time.sleep(POLL_S + RELOAD_S)

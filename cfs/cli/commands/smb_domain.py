@@ -13,6 +13,7 @@ from cfs.cli.calls import call_admin
 from cfs.cli.commands.status import fetch
 from cfs.cli.location import ADMIN, Administrator
 from cfs.cli.output.report import Json, report
+from cfs.cli.propagation import wait_for_gateways
 from cfs.cli.smb_passwords import PasswordStdin, read_password
 from cfs.core import levels
 from cfs.core.api import admin, smb
@@ -132,7 +133,7 @@ def leave(
         fields = {field: value for field, value in admin.plain(row).items() if field != "joined"}
         enrolment.leave(Domain(**fields), _login(user or "Administrator", password_stdin))
     call_admin(directory, admin.SmbDomainLeave())
-    time.sleep(RESTART_S)
+    wait_for_gateways(directory, "smb", least_s=RESTART_S)
     report("left", f"left {row.realm}", as_json=as_json, realm=row.realm, computer=row.computer)
 
 

@@ -68,6 +68,8 @@ class ServiceReport(msgspec.Struct, frozen=True, kw_only=True):
     missing: tuple[str, ...] = ()
     """The first `MISSING_MAX` paths of exports or shares that do not lead to a directory."""
     domain: DomainReport | None = None
+    settings_index: int = 0
+    """The index in the root group's log of the settings in effect; 0 from an older release."""
 
 
 class GatewayHeartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -108,6 +108,8 @@ class GetVolumeKeysReply(msgspec.Struct, frozen=True, array_like=True, kw_only=T
     """Whether the caller reaches all volumes."""
     name: str = DEFAULT_NAME
     """The name of the caller's volume."""
+    index: int = 0
+    """The index in the root group's log at which the tables were read; 0 from an older leader."""
 
 
 class Enrol(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

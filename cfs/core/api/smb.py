@@ -137,6 +137,8 @@ class PollReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     leased: bool
     server: Server | None = None
     """The holder of the lease, without a name if there is none. None below feature level 7."""
+    index: int = 0
+    """The index in the root group's log at which the table was read; 0 from an older leader."""
 
 
 def share_key(name: str) -> str:

@@ -9,6 +9,7 @@ privileges   clears set-id bits and capabilities when a file is modified
 service      the interface between a gateway process and its protocols
 served_paths follows the paths of exports and shares
 served_volumes  the names, roots and limits of the volumes that a gateway serves
+confirmation waits until the gateways report that they apply a changed setting
 failover     heartbeats and service addresses
 https     TLS certificates for services that external programs connect to
 metering     request counts and latencies

@@ -7,9 +7,9 @@ from functools import partial
 import trio
 
 from cfs.core import levels
-from cfs.core.api.gateways import GATEWAYS_LEVEL, Exports
+from cfs.core.api.gateways import GATEWAYS_LEVEL
 from cfs.core.api.methods import ROOT_KEYS
-from cfs.core.api.root import GetVolumeKeys, GetVolumeKeysReply
+from cfs.core.api.root import GetVolumeKeys
 from cfs.fs.gateway.nfs.service import NfsService
 from cfs.fs.gateway.served_volumes import ServedVolumes
 from cfs.fs.metrics import nfs
@@ -32,12 +32,7 @@ async def build(
     process = node.process
     levels.require(GATEWAYS_LEVEL, process.view.map.level, "NFS")
 
-    async def fetch() -> Exports:
-        reply: GetVolumeKeysReply = await process.leader.call(
-            ROOT_KEYS, GetVolumeKeys(nfs=True, keys=False)
-        )
-        return reply.nfs or Exports()
-
+    fetch = partial(process.leader.call, ROOT_KEYS, GetVolumeKeys(nfs=True, keys=False))
     files = await node.add_client(nursery, delegate=False)
     service = NfsService(files, fetch, volumes, host=host, port=port, portmapper=portmapper)
     node.collectors.append(partial(nfs.show, service=service))

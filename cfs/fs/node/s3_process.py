@@ -76,7 +76,7 @@ def run(
                 meter=meter,
                 volumes=volumes,
                 main=main,
-                ready=lambda http: own.start_soon(keep_reporting, partial(report, http)),
+                ready=lambda http, _access: own.start_soon(keep_reporting, partial(report, http)),
             )
 
     exit_with_main_process()

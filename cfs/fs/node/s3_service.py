@@ -107,10 +107,11 @@ class _S3Service:
         self._endpoint = endpoint
         self._children = children
         self._http: HttpService
+        self._access: AccessTable
 
     async def run(self, stopped: trio.Event, *, task_status: trio.TaskStatus[None]) -> None:
-        def ready(http: HttpService) -> None:
-            self._http = http
+        def ready(http: HttpService, access: AccessTable) -> None:
+            self._http, self._access = http, access
             task_status.started()
 
         node, endpoint, meter = self._node, self._endpoint, Meter()
@@ -130,7 +131,9 @@ class _S3Service:
     def report(self) -> ServiceReport:
         listen = listen_address(self._endpoint.host, self._endpoint.port)
         clients = sorted({*self._http.clients(), *self._children.clients()})
-        return ServiceReport(protocol="s3", listen=listen, clients=tuple(clients))
+        return ServiceReport(
+            protocol="s3", listen=listen, clients=tuple(clients), settings_index=self._access.index
+        )
 
     async def address_gained(self, address: str) -> None:
         """Do nothing: a listener on all addresses also accepts the new one."""
@@ -167,6 +170,7 @@ async def with_certificate(
         lambda: process.view.map.authority,
         process.clock,
     )
+    process.view.watch(lambda _map: certificate.check_authority())
     await nursery.start(certificate.run)
     if refused := [domain for domain in options.domains if domain in certificate.omitted]:
         raise Refused(
@@ -207,21 +211,31 @@ async def serve_embedded(node: ClientNode, sock: socket.socket, stopped: trio.Ev
 
 def access_table(process: Process, volumes: ServedVolumes | None) -> AccessTable:
     """Return a table of the cluster's access keys, which is empty until it is refreshed."""
+    index = 0
 
     async def fetch() -> Access | None:
+        nonlocal index
         reply = await process.leader.call(
             ROOT_KEYS, GetVolumeKeys(access=True, keys=False), timeout_s=20
         )
         table: Access | None = reply.access
         if table is None and process.member.role == Role.READER:
             raise Refused("a reader cannot be a gateway; join with the role gateway")
+        index = reply.index
         return table
 
     async def groups(key: Key) -> tuple[int, ...] | None:
         return await process.threads.run(current_groups, key.user, key.uid)
 
     clock = process.time.latest
-    return AccessTable(fetch, groups, volumes, clock=clock, level=lambda: process.view.map.level)
+    return AccessTable(
+        fetch,
+        groups,
+        volumes,
+        clock=clock,
+        level=lambda: process.view.map.level,
+        index=lambda: index,
+    )
 
 
 async def serve_s3(
@@ -236,7 +250,7 @@ async def serve_s3(
     children: S3Supervisor | None = None,
     main: Relay | None = None,
     volumes: ServedVolumes | None = None,
-    ready: Callable[[HttpService], None] = lambda _service: None,
+    ready: Callable[[HttpService, AccessTable], None] = lambda _service, _access: None,
 ) -> None:
     """Serve S3 until `stopped`, then allow requests `stop_s` to finish.
 
@@ -273,7 +287,7 @@ async def serve_s3(
             nursery.start_soon(gateway.expiry.run)
             nursery.start_soon(gateway.migration.run)
             LOG.info("s3_served", addresses=[f"{host}:{port}" for host, port in service.addresses])
-        ready(service)
+        ready(service, access)
         async with open_tasks() as finishing:
             if children is not None:
                 finishing.start_soon(children.run, stopped, gateway.answer)

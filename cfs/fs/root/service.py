@@ -228,6 +228,7 @@ class RootService:
             all_volumes=scope.volume == ALL_VOLUMES,
             nfs=EXPORTS.read(self._vault, state) if wants_nfs else None,
             smb=SMB.read(self._vault, state) if wants_smb else None,
+            index=self._replica.require().applied,
         )
         return disclosed(reply, context.peer.role, scope)
 

@@ -19,7 +19,8 @@ from cfs.core.api.volumes import DEFAULT_NAME
 from cfs.core.errors import Malformed
 from cfs.fs.console.api.files import InVolume, Search, require_primary
 from cfs.fs.console.routing import BucketName, Call, Name, Routes, options, shell
-from cfs.fs.gateway.s3.auth.access import PROPAGATION_S
+from cfs.fs.gateway import confirmation
+from cfs.fs.gateway.s3.auth.policy_variables import version_warnings
 from cfs.fs.local_s3.buckets import BucketAdmin, BucketChange, BucketDescription, volume_number
 from cfs.fs.local_s3.users import bucket_owner
 from cfs.fs.node.s3_identity import Identity
@@ -27,6 +28,18 @@ from cfs.fs.node.s3_identity import Identity
 routes = Routes()
 PAGE = 100
 Account = Annotated[str, msgspec.Meta(max_length=255, pattern=r"^[^\x00]*$")]
+
+
+class Applied(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A change is stored. Any `warnings` say where it may not have the intended effect."""
+
+    warnings: tuple[str, ...] = ()
+
+
+class BucketJob(Applied, frozen=True, kw_only=True):
+    """A bucket's settings are stored. `job` applies its quota, unless it is 0."""
+
+    job: int
 
 
 class BucketSearch(InVolume, frozen=True, kw_only=True):
@@ -121,7 +134,7 @@ async def create_bucket(call: Call, request: NewBucket) -> admin.Done:
 
 
 @routes.action("/buckets/settings", "administrator", _set_command)
-async def configure_bucket(call: Call, request: BucketSettings) -> admin.QuotaJob:
+async def configure_bucket(call: Call, request: BucketSettings) -> BucketJob:
     """Set versioning, Object Lock, lifecycle, CORS or notification rules, the policy or the quota.
 
     A job applies a quota.
@@ -131,7 +144,8 @@ async def configure_bucket(call: Call, request: BucketSettings) -> admin.QuotaJo
         raise Malformed(f"nothing to change in the bucket {request.name}: give a setting")
     await call.cluster.s3.access(age_s=0)  # a policy may name a user whose key is new
     async with _buckets(call, request) as buckets:
-        return admin.QuotaJob(job=await buckets.change(request.name, request.settings))
+        job = await buckets.change(request.name, request.settings)
+    return BucketJob(job=job, warnings=version_warnings(request.settings.policy))
 
 
 @routes.action(
@@ -139,17 +153,17 @@ async def configure_bucket(call: Call, request: BucketSettings) -> admin.QuotaJo
     "administrator",
     lambda r: command_line(f"bucket set --{'public' if r.public else 'private'}", r, r.name),
 )
-async def publish_bucket(call: Call, request: Publication) -> admin.Done:
+async def publish_bucket(call: Call, request: Publication) -> Applied:
     """Allow or forbid anonymous reads, and wait until the gateways do."""
     name, volume = request.name, volume_of(request)
     async with _buckets(call, request) as buckets:
         await buckets.describe([name])  # a missing bucket must not be public once it is created
     await call.command(admin.S3BucketSet(name=name, public=request.public, volume=volume))
-    await propagate(call)
+    warnings = await propagate(call)
     if request.public:
         async with _buckets(call, request) as buckets:
             await buckets.publish(name)
-    return admin.Done()
+    return Applied(warnings=warnings)
 
 
 @routes.action(
@@ -167,11 +181,10 @@ async def delete_bucket(call: Call, request: OneBucket) -> admin.Done:
 @routes.action(
     "/buckets/remove", "administrator", lambda r: command_line("bucket remove", r, r.name)
 )
-async def remove_bucket_mapping(call: Call, request: OneBucket) -> admin.Done:
+async def remove_bucket_mapping(call: Call, request: OneBucket) -> Applied:
     """End a bucket's mapping to a directory, and its public access. The files stay."""
     await call.command(admin.S3BucketRemove(name=request.name, volume=volume_of(request)))
-    await propagate(call)
-    return admin.Done()
+    return Applied(warnings=await propagate(call))
 
 
 @asynccontextmanager
@@ -182,10 +195,14 @@ async def _buckets(call: Call, request: InVolume) -> AsyncIterator[BucketAdmin]:
         yield BucketAdmin(local, volume, call.command, audited)
 
 
-async def propagate(call: Call) -> None:
-    """Wait until the gateways and this console have polled a change of the access table."""
-    await trio.sleep(PROPAGATION_S)
+async def propagate(call: Call) -> tuple[str, ...]:
+    """Wait until the gateways and this console apply a change of the access table.
+
+    Returns warnings about the gateways that have not confirmed it.
+    """
+    warnings = await confirmation.wait(call.cluster.process.leader, "s3")
     await call.cluster.s3.access()
+    return warnings
 
 
 async def _identity(request: NewBucket) -> Identity:

@@ -16,15 +16,30 @@ from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.s3 import READ, WRITE
 from cfs.core.errors import Malformed
-from cfs.fs.console.api.buckets import Account, command_line, one_line, propagate, volume_of
+from cfs.fs.console.api.buckets import (
+    Account,
+    Applied,
+    command_line,
+    one_line,
+    propagate,
+    volume_of,
+)
 from cfs.fs.console.api.files import InVolume
 from cfs.fs.console.routing import BucketName, Call, Input, Name, Routes, duration, options, shell
 from cfs.fs.gateway.s3.auth import identity_policy
+from cfs.fs.gateway.s3.auth.policy_variables import version_warnings
 from cfs.fs.local_s3.users import key_holder, new_user
 
 routes = Routes()
 Document = Annotated[str, msgspec.Meta(description="A policy in JSON, without `Principal`.")]
 Lifetime = Annotated[int, msgspec.Meta(ge=0, le=1 << 32, description="Seconds; 0 for no end.")]
+
+
+class CreatedKey(Applied, frozen=True, kw_only=True):
+    """A new S3 key, with its secret."""
+
+    access: str
+    secret: str
 
 
 class Named(InVolume, frozen=True, kw_only=True):
@@ -142,7 +157,7 @@ async def list_users(call: Call, request: InVolume) -> admin.S3Users:
 
 
 @routes.action("/users", "administrator", _user_command)
-async def add_user(call: Call, request: NewUser) -> admin.Done:
+async def add_user(call: Call, request: NewUser) -> Applied:
     """Add an S3 user, which has no key yet."""
     ids = request.name, volume_of(request), request.uid, request.owner
     command = await trio.to_thread.run_sync(new_user, *ids, request.groups, request.policies)
@@ -150,7 +165,7 @@ async def add_user(call: Call, request: NewUser) -> admin.Done:
 
 
 @routes.action("/users/enabled", "administrator", partial(_enable_command, "user"))
-async def enable_user(call: Call, request: Enabling) -> admin.Done:
+async def enable_user(call: Call, request: Enabling) -> Applied:
     """Suspend or resume all keys of an S3 user."""
     name, volume = request.name, volume_of(request)
     return await _change(
@@ -159,20 +174,20 @@ async def enable_user(call: Call, request: Enabling) -> admin.Done:
 
 
 @routes.action("/users/remove", "administrator", lambda r: command_line("user remove", r, r.name))
-async def remove_user(call: Call, request: Named) -> admin.Done:
+async def remove_user(call: Call, request: Named) -> Applied:
     """Remove an S3 user with its keys."""
     return await _change(call, admin.S3UserRemove(name=request.name, volume=volume_of(request)))
 
 
 @routes.action("/groups", "administrator", partial(_group_command, "add"))
-async def add_to_group(call: Call, request: Members) -> admin.Done:
+async def add_to_group(call: Call, request: Members) -> Applied:
     """Add users to a group, which is created if necessary."""
     name, volume = request.name, volume_of(request)
     return await _change(call, admin.S3GroupAdd(name=name, users=request.users, volume=volume))
 
 
 @routes.action("/groups/enabled", "administrator", partial(_enable_command, "group"))
-async def enable_group(call: Call, request: Enabling) -> admin.Done:
+async def enable_group(call: Call, request: Enabling) -> Applied:
     """Suspend or resume all keys of a group's members."""
     name, volume = request.name, volume_of(request)
     command = admin.S3GroupEnable(name=name, enabled=request.enabled, volume=volume)
@@ -180,7 +195,7 @@ async def enable_group(call: Call, request: Enabling) -> admin.Done:
 
 
 @routes.action("/groups/remove", "administrator", partial(_group_command, "remove"))
-async def remove_from_group(call: Call, request: Members) -> admin.Done:
+async def remove_from_group(call: Call, request: Members) -> Applied:
     """Take users out of a group. Without any, remove the group, which must be empty."""
     name, volume = request.name, volume_of(request)
     return await _change(call, admin.S3GroupRemove(name=name, users=request.users, volume=volume))
@@ -191,29 +206,29 @@ async def remove_from_group(call: Call, request: Members) -> admin.Done:
     "administrator",
     lambda r: command_line("policy set", r, r.name, one_line(r.document) or ""),
 )
-async def set_policy(call: Call, request: NamedPolicy) -> admin.Done:
+async def set_policy(call: Call, request: NamedPolicy) -> Applied:
     """Create or replace a named policy."""
     name, document = request.name, identity_policy.accept(request.document)
     command = admin.S3PolicySet(name=name, document=document, volume=volume_of(request))
-    return await _change(call, command)
+    return await _change(call, command, document)
 
 
 @routes.action(
     "/policies/remove", "administrator", lambda r: command_line("policy remove", r, r.name)
 )
-async def remove_policy(call: Call, request: Named) -> admin.Done:
+async def remove_policy(call: Call, request: Named) -> Applied:
     """Remove a named policy that is not attached."""
     return await _change(call, admin.S3PolicyRemove(name=request.name, volume=volume_of(request)))
 
 
 @routes.action("/policies/attach", "administrator", partial(_attach_command, "attach"))
-async def attach_policies(call: Call, request: Attachment) -> admin.Done:
+async def attach_policies(call: Call, request: Attachment) -> Applied:
     """Attach policies to a user or a group."""
     return await _change(call, _attachment(request, attached=True))
 
 
 @routes.action("/policies/detach", "administrator", partial(_attach_command, "detach"))
-async def detach_policies(call: Call, request: Attachment) -> admin.Done:
+async def detach_policies(call: Call, request: Attachment) -> Applied:
     """Detach policies from a user or a group."""
     return await _change(call, _attachment(request, attached=False))
 
@@ -225,7 +240,7 @@ async def list_keys(call: Call, _request: Input) -> admin.S3Keys:
 
 
 @routes.action("/keys", "administrator", _key_command)
-async def create_key(call: Call, request: NewKey) -> admin.S3Secret:
+async def create_key(call: Call, request: NewKey) -> CreatedKey:
     """Create an S3 key. Its secret cannot be read again."""
     listed = await list_users(call, request)
     command = admin.S3KeyCreate(
@@ -235,11 +250,14 @@ async def create_key(call: Call, request: NewKey) -> admin.S3Secret:
         policy=request.policy and identity_policy.accept(request.policy),
         valid_s=request.valid_s,
     )
-    return await call.command(command)
+    made = await call.command(command)
+    return CreatedKey(
+        access=made.access, secret=made.secret, warnings=version_warnings(command.policy)
+    )
 
 
 @routes.action("/keys/settings", "administrator", _key_set_command)
-async def configure_key(call: Call, request: KeySettings) -> admin.Done:
+async def configure_key(call: Call, request: KeySettings) -> Applied:
     """Enable or disable an S3 key, or set its policy or its lifetime from now on."""
     if request == KeySettings(access=request.access):
         raise Malformed(f"nothing to change in the key {request.access}: give a setting")
@@ -249,15 +267,14 @@ async def configure_key(call: Call, request: KeySettings) -> admin.Done:
         policy=request.policy and identity_policy.accept(request.policy),
         valid_s=request.valid_s,
     )
-    return await _change(call, command)
+    return await _change(call, command, command.policy)
 
 
 @routes.action("/keys/remove", "administrator", lambda r: shell("s3 key remove", r.access))
-async def remove_key(call: Call, request: AccessKey) -> admin.Done:
+async def remove_key(call: Call, request: AccessKey) -> Applied:
     """Revoke an S3 key with its sessions and links, and wait until the gateways reject it."""
     await call.command(admin.S3KeyRemove(access=request.access))
-    await propagate(call)
-    return admin.Done()
+    return Applied(warnings=await propagate(call))
 
 
 def _attachment(request: Attachment, *, attached: bool) -> admin.S3PolicyAttach:
@@ -270,9 +287,12 @@ def _attachment(request: Attachment, *, attached: bool) -> admin.S3PolicyAttach:
     )
 
 
-async def _change(call: Call, command: admin.Request[admin.S3Change]) -> admin.Done:
+async def _change(
+    call: Call, command: admin.Request[admin.S3Change], policy: str | None = None
+) -> Applied:
+    warnings = version_warnings(policy)
     if (await call.command(command)).affected:
-        await propagate(call)
+        warnings += await propagate(call)
     else:
         await call.cluster.s3.access(age_s=0)  # so that the next view knows a new user's name
-    return admin.Done()
+    return Applied(warnings=warnings)

@@ -92,7 +92,8 @@ function ask(label, { title, text, path, body = {}, fields, danger, confirm, sen
       const reply = await (send ? send(request()) : post(path, request()));
       dialog.close();
       const message = done?.(reply) ?? "Done";
-      if (message) toast(message);
+      if (reply?.warnings) inform("Warning", reply.warnings.map((one) => h("p", visible(sentence(one)))));
+      else if (message) toast(message);
     } catch (failure) {
       error.textContent = visible(sentence(failure.message));
       if (!dialog.open) toast(`${label} failed: ${failure.message}`);

@@ -11,6 +11,7 @@ from functools import partial
 import trio
 
 from cfs.core.api.gateways import EXPORTS_REFRESH_S, Exports, ServiceReport
+from cfs.core.api.root import GetVolumeKeysReply
 from cfs.core.errors import Refused, Unavailable
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.metering import RequestMeter
@@ -49,7 +50,7 @@ class NfsService:
     def __init__(
         self,
         files: Files,
-        fetch: Callable[[], Awaitable[Exports]],
+        fetch: Callable[[], Awaitable[GetVolumeKeysReply]],
         volumes: ServedVolumes,
         *,
         host: str,
@@ -64,6 +65,7 @@ class NfsService:
         self._worker = Worker("nfs", has_problem=True)
         self._files = files
         self._fetch = fetch
+        self._settings_index = 0
         self._host = host
         self._ports = [port]
         self._portmapper = portmapper
@@ -71,7 +73,7 @@ class NfsService:
         self._contents = Contents(files, self._exports, self.meter, secrets.randbits(64))
 
     async def run(self, stopped: trio.Event, *, task_status: trio.TaskStatus[None]) -> None:
-        await self._exports.follow(await self._fetch(), FIRST_CHECK_S)
+        await self._refresh(FIRST_CHECK_S)
         async with open_tasks() as tasks:
             registration = Registration(self._assemble(tasks), self._registered_hosts())
             try:
@@ -108,6 +110,7 @@ class NfsService:
             clients=tuple(sorted(filter(self._is_client, self.server.clients))),
             error=self._worker.last_error,
             missing=self._exports.paths.missing,
+            settings_index=self._settings_index,
         )
 
     async def address_gained(self, address: str) -> None:
@@ -141,8 +144,10 @@ class NfsService:
     def _is_client(self, address: str) -> bool:
         return bool(self._exports.of_client(address))
 
-    async def _refresh(self) -> None:
-        await self._exports.follow(await self._fetch(), CHECK_S)
+    async def _refresh(self, limit_s: float = CHECK_S) -> None:
+        reply = await self._fetch()
+        await self._exports.follow(reply.nfs or Exports(), limit_s)
+        self._settings_index = reply.index
 
     def _listen(self, port: int) -> None:
         try:

@@ -178,6 +178,7 @@ class Gateway:
             response = await answer_minio_path(request, self._diagnose)
             if response is not None:
                 return response
+        await self._access.wait_if_overdue()
         if is_sts(request, self._hosts.path(request)):
             return await self._sts.answer(request)
         operation, s3_request = await self.parse(request)

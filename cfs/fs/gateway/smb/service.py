@@ -82,6 +82,8 @@ class SmbService:
         self._adapter = SambaMount(files, self._trustees)
         self._forwarder: Forwarder
         self._table, self._digest = Table(), b""
+        self._polled_index = self._applied_index = 0
+        """The log indexes of the last poll, and of the last one that Samba has been given."""
         self._volumes = volumes
         self._paths = ServedPaths(files, volumes, "smb_share_path_not_a_directory")
         self._spelled: dict[tuple[str, int], str] = {}
@@ -141,6 +143,7 @@ class SmbService:
             error=self._worker.last_error or self._start_error or self._forwarder.error,
             missing=self._paths.missing,
             domain=domain if self._table.domain else None,
+            settings_index=self._applied_index,
         )
 
     async def address_gained(self, address: str) -> None:
@@ -255,6 +258,7 @@ class SmbService:
             self._trustees.follow(reply.table)
             self._paths.assign((share.path, share.volume) for share in reply.table.shares)
         await self._follow_paths()
+        self._polled_index = reply.index
 
     async def _follow_paths(self) -> None:
         paths, entrances = self._paths, self._adapter.entrances
@@ -292,17 +296,20 @@ class SmbService:
         """Run Samba or forward, as the last poll says."""
         host, port = self._configuration.host, self._configuration.port
         extra = self._addresses - {host} if host else set()
+        index = self._polled_index
         if self._samba_epoch != self._epoch():
             await self._stop_samba()  # its locks and share modes may have been granted again
         if (epoch := self._epoch()) is None:
             other = self._server if self._server and self._server.gateway else None
             self._start_error = "" if other else self._start_error
             self._holding, self._stranded = False, set()
+            self._applied_index = index
             self._forwarder.send_to(other)
             self._forwarder.listen_at({host, *extra})
             return
         self._forwarder.listen_at(extra)
         await self._run_samba(device, epoch)
+        self._applied_index = index
         self._forwarder.send_to(Server(gateway="(this one)", host=host or "127.0.0.1", port=port))
         self._renew_fence()
 

@@ -84,9 +84,10 @@ class SmbCommands:
         digest = hashlib.sha256(SMB.encode(table)).digest()
         changed = None if digest == request.digest else table
         name, leader, now = context.peer.name, self._replica.require(), trio.current_time()
+        index = leader.applied
         if leader.level < levels.OFFICE:
             leased = self._lease.poll(name, request, term=leader.term, now=now)
-            return smb.PollReply(digest=digest, table=changed, leased=leased)
+            return smb.PollReply(digest=digest, table=changed, leased=leased, index=index)
         server, self._lease.avoided = self._server.get(), self._in_maintenance()
         first = not server.gateway and not any(share.smb_only for share in whole.shares)
         leased = self._lease.poll_for_all(
@@ -103,7 +104,9 @@ class SmbCommands:
             )
         elif server.gateway == name or not self._lease.is_held(now):
             server = smb.Server()
-        return smb.PollReply(digest=digest, table=changed, leased=leased, server=server)
+        return smb.PollReply(
+            digest=digest, table=changed, leased=leased, server=server, index=index
+        )
 
     async def _record(self, holder: smb.Server) -> smb.Server:
         """Store the holder of the lease, unless it is unchanged, and return it with its epoch."""

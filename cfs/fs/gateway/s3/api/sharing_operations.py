@@ -8,12 +8,14 @@ from cfs.fs.gateway.s3.api.new_buckets import check_ownership
 from cfs.fs.gateway.s3.auth import grants, policy
 from cfs.fs.gateway.s3.auth.admitted import ENFORCED, Admitted
 from cfs.fs.gateway.s3.auth.policy_checks import check_author, check_policy
+from cfs.fs.gateway.s3.auth.policy_variables import version_warnings
 from cfs.fs.gateway.s3.auth.publication import is_published
 from cfs.fs.gateway.s3.objects.settings import PublicAccessBlock, check_size, write_setting
 from cfs.fs.gateway.s3.protocol.documents import parse
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.request import S3Request, xml
 from cfs.net.http.message import Response
+from cfs.net.log import LOG
 
 _BLOCK = "PublicAccessBlockConfiguration"
 _SWITCHES = {
@@ -68,6 +70,8 @@ class SharingOperations:
         author = policy.signed(text, bucket.principal.uid, for_owner=bucket.delegated)
         await write_setting(self._files, bucket, "author", author)
         await write_setting(self._files, bucket, "policy", text)
+        for warning in version_warnings(text):  # S3's reply has no place for one
+            LOG.warning("policy_variables_ignored", bucket=bucket.name, advice=warning)
         return Response(status=204)
 
     async def remove_policy(self, request: S3Request) -> Response:

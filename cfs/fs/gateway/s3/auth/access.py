@@ -1,8 +1,9 @@
 """Caches the cluster's S3 access keys and bucket definitions for a few seconds.
 
 An unknown key waits for the next reload, so a new key works as soon as its command returns. A
-removed key keeps working for at most `REFRESH_S`. While the root leader is unreachable, the cached
-table stays in use.
+command that withdraws a right waits for `PROPAGATION_S`, so a request that finds an older table
+waits for the overdue reload, which an election may have delayed. If the root leader stays
+unreachable for `HOLD_S`, the cached table is used again.
 
 A key stores the groups that its user had when it was created. If the user exists on the gateway's
 machine, that user database takes precedence, so leaving a group takes effect as it does on a mount.
@@ -10,6 +11,7 @@ machine, that user database takes precedence, so leaving a group takes effect as
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
@@ -33,7 +35,9 @@ from cfs.net.workers import Worker
 
 REFRESH_S = 5.0
 PROPAGATION_S = REFRESH_S + 1.0
-"""The time after which every gateway that reaches the cluster has polled a change."""
+"""The age of the table from which requests wait for a newer one."""
+HOLD_S = 10.0
+"""How long they wait, counted from the first of them: twice the target for an election."""
 REFRESH_MIN_S = 0.5
 """Minimum interval between reloads of the S3 access keys.
 
@@ -52,7 +56,8 @@ class AccessTable:
     """A gateway's cached table of access keys and bucket definitions.
 
     `fetch` reads the table from the root leader, and returns None if that leader lacks S3 support.
-    Keys expire by `clock`, and `level` returns the cluster's feature level.
+    Keys expire by `clock`, and `level` returns the cluster's feature level. `index` returns the
+    index in the root group's log at which the last `fetch` has read.
     """
 
     def __init__(
@@ -63,7 +68,16 @@ class AccessTable:
         *,
         clock: WallClock | None = None,
         level: Callable[[], int] = levels.newest,
+        index: Callable[[], int] = int,
     ) -> None:
+        self._fetched_index = index
+        self.index = 0
+        """The index in the root group's log of the table in effect."""
+        self._is_polled = False
+        self._asked_at = -math.inf
+        """When the reload of the table in effect began."""
+        self._held_until: float | None = None
+        self._loaded = trio.Event()
         self._clock = clock or SystemClock()
         self.level = level
         self.volumes = volumes or ServedVolumes()
@@ -143,6 +157,7 @@ class AccessTable:
         Raises Refused if the cluster predates S3.
         """
         await self.refresh()
+        self._is_polled = True
         task_status.started()
         await run_periodically(
             self.refresh,
@@ -151,6 +166,17 @@ class AccessTable:
             worker=Worker("s3-access"),
             failure_event="s3_access_stale",
         )
+
+    async def wait_if_overdue(self) -> None:
+        """Wait until the table has all changes older than `PROPAGATION_S`, or `HOLD_S` ends."""
+        now = trio.current_time()
+        while self._is_polled and self._asked_at + PROPAGATION_S <= now:
+            if self._held_until is None:
+                self._held_until = now + HOLD_S
+            with trio.move_on_at(self._held_until) as hold:
+                await self._loaded.wait()
+            if hold.cancelled_caught:
+                return
 
     async def refresh_if_possible(self) -> None:
         """Reload the table if that takes no waiting, or if it has no seal. Ignores failures."""
@@ -166,6 +192,7 @@ class AccessTable:
         await self._reloads.reload()
 
     async def _load(self) -> None:
+        asked_at = trio.current_time()
         table = await self._fetch()
         if table is None:
             raise Refused(
@@ -182,3 +209,6 @@ class AccessTable:
             for name, (secret, rule) in table.oidc.sources().items()
             if not rule.role and rule.volume in self.namespaces
         }
+        self.index, self._asked_at, self._held_until = self._fetched_index(), asked_at, None
+        self._loaded.set()
+        self._loaded = trio.Event()

@@ -4,11 +4,13 @@
 
 A substituted value is never a wildcard. A string with an unset variable matches nothing, as in AWS
 ("IAM policy elements: Variables and tags"). Other variables are refused in a new policy, and are
-unset in a stored one.
+unset in a stored one. As in AWS, a policy of any other `Version` than `LANGUAGE`, or of none, has
+no variables. MinIO substitutes them there too, so such a policy is accepted with a warning.
 """
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable
 
@@ -45,6 +47,17 @@ def literal(text: str) -> str:
 def escaped(text: str) -> str:
     """Escape a string so that no part of it is read as a policy variable."""
     return text.replace("${", "${$}{")
+
+
+def version_warnings(text: str | None) -> tuple[str, ...]:
+    """Return a warning if an accepted policy has variables that its `Version` makes plain text."""
+    if not text or "${" not in text or json.loads(text).get("Version") == LANGUAGE:
+        return ()
+    warning = (
+        f'without "Version": "{LANGUAGE}", variables such as ${{{USER}}} are plain text in this '
+        "policy, so a Deny that relies on one has no effect; add that Version, and set it again"
+    )
+    return (warning,)
 
 
 def check_variables(template: str) -> None:

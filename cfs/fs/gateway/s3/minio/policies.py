@@ -22,7 +22,7 @@ from cfs.fs.gateway.s3.auth import actions, identity_policy, policy
 from cfs.fs.gateway.s3.auth.policy import ARN
 from cfs.fs.gateway.s3.auth.policy_checks import check_operands
 from cfs.fs.gateway.s3.auth.policy_conditions import read_conditions
-from cfs.fs.gateway.s3.auth.policy_variables import LANGUAGE, USER, fill
+from cfs.fs.gateway.s3.auth.policy_variables import LANGUAGE, USER, fill, version_warnings
 from cfs.fs.gateway.s3.objects.metadata import FOREIGN_ID, origin_of
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.wildcards import matches
@@ -105,8 +105,8 @@ def bucket_policy(bucket: str, text: str, omit: Omit) -> BucketPolicy:
         if "Action" in kept:
             kept = _including(kept, "Action", _INCLUDED[:1])
         statements.append(kept)
-    if statements != original:
-        text = _text({**document, "Statement": statements})
+    if statements != original or version_warnings(text):  # MinIO's variables need no Version
+        text = _text({**document, "Version": LANGUAGE, "Statement": statements})
     if not statements:
         return BucketPolicy("", anonymous_only=False)
     parsed = policy.parse_policy(text, bucket)
