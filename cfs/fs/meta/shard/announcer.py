@@ -2,6 +2,8 @@
 
 A changed file is complete when none of the sessions that changed it still writes it. The leader
 asks their clients, which therefore keep no state for this and send nothing for other files.
+Writes outside the subscribed trees are not recorded, so the leader also asks a file's last writer
+and the holder of its WRITE lease: another client may have moved or linked it in while it was open.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ import trio
 from cfs.core.api import meta
 from cfs.core.api.methods import CLIENT_RECALL
 from cfs.core.errors import CfsError
-from cfs.core.meta import announcing, commands, places, read, tree_walks
+from cfs.core.meta import announcing, commands, leases, places, read, tree_walks
 from cfs.fs.kv.prefetch import rehearse_each, restarting
 from cfs.fs.meta.replicas.host import Group
 from cfs.fs.meta.shard.leader import ShardLeader
@@ -93,17 +95,20 @@ class Announcer:
         # A clock that was set back must not postpone the events.
         ages_s = {ino: abs(now_ns - file.changed_ns) / 1e9 for ino, file in files.items()}
         complete = {ino for ino, age_s in ages_s.items() if age_s >= POLL_S}
-        by_writer: defaultdict[int, list[int]] = defaultdict(list)
+        await rehearse_each(lambda ino: _outside_writers(leader, ino), sorted(complete))
+        by_writer: defaultdict[int, dict[int, float]] = defaultdict(dict)
         for ino in sorted(complete):
-            for session in files[ino].writers:
+            file = files[ino]
+            changes = _outside_writers(leader, ino) | dict.fromkeys(file.writers, file.changed_ns)
+            for session, changed_ns in changes.items():
                 # A dead machine must not hold up a file that another has written again.
-                if session == files[ino].writers[-1] or session not in leader.table.parked:
-                    by_writer[session].append(ino)
+                if session in file.writers[-1:] or session not in leader.table.parked:
+                    by_writer[session][ino] = abs(now_ns - changed_ns) / 1e9
 
         async def ask(session: int) -> None:
-            reply = await _ask(leader, session, by_writer[session])
-            for ino in by_writer[session]:
-                if ages_s[ino] < _quiet_s(leader, ino, reply):
+            reply = await _ask(leader, session, list(by_writer[session]))
+            for ino, age_s in by_writer[session].items():
+                if age_s < _quiet_s(leader, ino, reply):
                     complete.discard(ino)
 
         await run_all(ask, by_writer, at_once=CONCURRENCY)
@@ -122,6 +127,17 @@ async def _next_commit(leader: ShardLeader) -> None:
         leader.committed = trio.Event()
     with trio.move_on_after(IDLE_S):
         await leader.committed.wait()
+
+
+def _outside_writers(leader: ShardLeader, ino: int) -> dict[int, int]:
+    """Return the sessions that may have written a file before it had a place, with the time."""
+    state = leader.group.state
+    inode = read.inode(state, ino)
+    if inode is None:
+        return {}
+    # A file has no last writer before its first write, or below level 12.
+    writers = [inode.writer] if inode.writer else leader.table.openers(ino)
+    return {one: inode.mtime_ns for one in (*writers, leases.holder(state, ino)) if one}
 
 
 async def _ask(leader: ShardLeader, session: int, inos: list[int]) -> meta.RecallReply:

@@ -229,6 +229,47 @@ async def test_an_open_file_waits_through_elections_and_silence_until_its_sessio
 
 
 @scenario
+async def test_an_open_file_that_another_client_brings_in_waits_for_its_close(s: Scene) -> None:
+    writer, handles = await s.world.client("writer"), []
+    await s.write("/folder/closed")
+    for parent, name in (("/out", b"moved"), ("/out", b"linked"), ("/folder", b"below")):
+        fh, _ = await writer.create_file(await s.ino(parent), name, 0o644, os.O_WRONLY)
+        await writer.write(fh, 0, b"part")
+        handles.append(fh)
+    await s.move("/out/moved", "/in/moved")
+    await s.files.link(await s.ino("/out/linked"), s.top, b"linked")
+    await s.move("/folder", "/in/folder")
+    assert await s.news(20) == ["+folder/closed:3"]
+    for fh in handles:
+        await writer.write(fh, 4, b"rest")
+        await writer.release(fh)
+    assert await s.news() == ["+folder/below:8", "+linked:8", "+moved:8"]
+
+
+@scenario
+async def test_an_empty_open_file_that_is_brought_in_waits_for_its_close(s: Scene) -> None:
+    writer = await s.world.client("writer")
+    fh, _ = await writer.create_file(await s.ino("/out"), b"a", 0o644, os.O_WRONLY)
+    await s.move("/out/a", "/in/a")
+    assert await s.news(20) == []
+    await writer.release(fh)
+    assert await s.news() == ["+a:0"]
+
+
+@scenario
+async def test_a_file_that_is_brought_in_is_quiet_since_its_last_write(s: Scene) -> None:
+    nfs = await s.world.client("nfs")
+    nfs.handles.sees_closes = False
+    await nfs.write_file("/out/early", b"1")
+    await trio.sleep(2 * announcer.QUIET_S)
+    await nfs.write_file("/out/late", b"1")
+    for name in ("early", "late"):
+        await s.move(f"/out/{name}", f"/in/{name}")
+    assert await s.news() == ["+early:1"]
+    assert await s.news(announcer.QUIET_S) == ["+late:1"]
+
+
+@scenario
 async def test_a_dead_writer_does_not_hold_up_the_next(s: Scene, monkeypatch: Any) -> None:
     monkeypatch.setattr(Replayer, "_collect", AsyncMock(return_value=[]))
     writer = await s.world.client("writer")
