@@ -185,7 +185,7 @@ class ObjectOperations:
         return lock.at(new.at(destination), self.tree, self.versions, bucket, request.key)
 
     def _acl_and_lock(self, request: S3Request, bucket: Admitted) -> tuple[NewObject, NewLock]:
-        lock = NewLock.of(self.files, bucket, request.headers, request.time_ns)
+        lock = NewLock.of(self.files, bucket, request.headers)
         check_future(lock.retention, request.time_ns)
         return NewObject.of(self.files, request, bucket, request.headers), lock
 
@@ -207,7 +207,7 @@ class ObjectOperations:
         headers = deferred(metadata.headers)
         metadata.headers = {n: value for n, value in metadata.headers.items() if n not in headers}
         destination = NewObject.of(self.files, request, bucket, headers).at(destination)
-        lock = NewLock.of(self.files, bucket, headers, request.time_ns)
+        lock = NewLock.of(self.files, bucket, headers)
         return lock.at(destination, self.tree, self.versions, bucket, request.key)
 
     async def copy(self, request: S3Request) -> Response:

@@ -5,7 +5,8 @@ A version's id in CFS is derived from its time and its id in MinIO (`metadata.im
 versions keep their order in whichever order they arrive. The newest is copied first, so that a pass
 that dies never leaves an older one current.
 
-A key that has a version which no import has stored was written in CFS, and is left alone.
+A key that has a version which no import has stored was written in CFS, and is left alone. MinIO
+may take long to answer, so this is checked again before a version is replaced, hidden or deleted.
 
 A listing is no evidence for a deletion: MinIO serves `a/b` beside an object `a`, but omits it
 (`hidden`). The copy of a key goes when MinIO answers that the key does not exist. The copy of one
@@ -24,6 +25,7 @@ from typing import TypeVar, TypeVarTuple
 import trio
 
 from cfs.core import levels
+from cfs.core.api.meta import Attr
 from cfs.core.api.protection import UNPROTECTED
 from cfs.core.errors import CfsError, Corrupt, Refused
 from cfs.fs.client.files import Files
@@ -44,7 +46,7 @@ from cfs.fs.gateway.s3.objects.metadata import (
     read_metadata,
 )
 from cfs.fs.gateway.s3.objects.new_objects import NewObject
-from cfs.fs.gateway.s3.objects.tree import Destination, Tree
+from cfs.fs.gateway.s3.objects.tree import Destination, Location, ObjectFile, Tree
 from cfs.fs.gateway.s3.objects.versions import NULL, Versions
 from cfs.fs.gateway.s3.objects.versions import Version as Held
 from cfs.fs.gateway.s3.objects.writing import Writer
@@ -62,6 +64,7 @@ RETRY_S = 60.0
 PAUSE_S = 1.0
 _MD5 = re.compile(r"[0-9a-f]{32}")
 _MOVE = "Move that other object in MinIO, and delete all its versions"
+_WRITTEN = "it was written in CFS, and is left as it is; delete it to copy it again"
 _T = TypeVar("_T")
 _Args = TypeVarTuple("_Args")
 
@@ -266,9 +269,7 @@ class Copier:
         return before != after
 
     async def _copy_key(self, bucket: Admitted, key: bytes, history: list[Version]) -> None:
-        counts, held = self.tally.counts, await self._held(bucket, key)
-        if not all(_is_copy(bucket, one) for one in held):
-            raise Refused("it was written in CFS, and is left as it is; delete it to copy it again")
+        counts, held = self.tally.counts, await self._copies(bucket, key)
         by_origin = {origin_of(one.id): one for one in held}
         for version, version_id in zip(history, self._ids(history), strict=True):
             is_newest = version is history[0]
@@ -287,7 +288,7 @@ class Copier:
                 counts.copied += 1
                 counts.copied_bytes += version.size
             if is_newest and version.is_marker:
-                await self._versions.retire(bucket, key)
+                await self._versions.retire(bucket, key, partial(self._check_copy, bucket, key))
         if self.delete and by_origin:
             await self._remove_deleted(bucket, key, by_origin)
 
@@ -306,6 +307,20 @@ class Copier:
             if origin not in kept:
                 await self._remove(bucket, held)
                 self.tally.counts.deleted += 1
+
+    async def _copies(self, bucket: Admitted, key: bytes) -> list[Held]:
+        """Return a key's versions in CFS. Raises Refused unless an import has stored them all."""
+        held = await self._held(bucket, key)
+        if not all(_is_copy(bucket, one) for one in held):
+            raise Refused(_WRITTEN)
+        return held
+
+    async def _check_copy(self, bucket: Admitted, key: bytes, file: ObjectFile) -> None:
+        """Raise Refused unless an import has stored the file that is about to be removed."""
+        if stat.S_ISREG(file.attr.mode):
+            metadata = await read_metadata(self.files, file.attr)
+            if not _is_copy(bucket, Held(key, metadata.id, file.attr, metadata, "")):
+                raise Refused(_WRITTEN)
 
     async def _held(self, bucket: Admitted, key: bytes) -> list[Held]:
         file = await self.tree.lookup(bucket, key)
@@ -331,6 +346,13 @@ class Copier:
                 bucket, version.key, metadata, version_id, version.modified_ns,
                 is_current=is_newest and not version.is_marker,
             )  # fmt: skip
+            if (decide := destination.decide) is not None:
+
+                async def checked(location: Location, existing: Attr | None) -> Location:
+                    await self._copies(bucket, version.key)
+                    return await decide(location, existing)
+
+                destination = destination._replace(decide=checked)
             owner = bucket.principal
             return NewObject(self.files, bucket, owner.uid, owner.gid, None).at(destination)
 
@@ -387,7 +409,8 @@ class Copier:
 
     async def _remove(self, bucket: Admitted, held: Held) -> None:
         await self._lock(bucket, held, {})
-        await self._versions.remove_version(bucket, held.key, held.id)
+        is_copy = partial(self._check_copy, bucket, held.key)
+        await self._versions.remove_version(bucket, held.key, held.id, is_copy)
 
 
 class _Body:

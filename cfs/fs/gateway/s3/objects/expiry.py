@@ -8,7 +8,8 @@ delete. An object's age counts from its arrival (`metadata.arrival_ns`), and a n
 age from the arrival of its successor.
 
 Ages are judged by a time that has certainly been reached. A sweep can take hours, so before each
-deletion it checks that the bucket still has the rule, and that no restore holds deletions.
+deletion it checks that the bucket still has the rule, that no restore holds deletions, and that the
+object and its newer versions are still those that it has judged.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from cfs.fs.gateway.s3.objects.metadata import (
 from cfs.fs.gateway.s3.objects.settings import DAY_MS, ExpiryRule, read_settings, write_setting
 from cfs.fs.gateway.s3.objects.tree import Bucket, ObjectFile, Principal, Tree
 from cfs.fs.gateway.s3.objects.uploads import Uploads
-from cfs.fs.gateway.s3.objects.versions import Versions
+from cfs.fs.gateway.s3.objects.versions import Version, Versions
 from cfs.fs.gateway.squashing import NOBODY
 from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
@@ -194,12 +195,6 @@ class Expiry:
         A current delete marker is not a noncurrent version. It expires only when no other version
         remains.
         """
-
-        async def check(file: ObjectFile) -> None:  # a version that became current again is kept
-            if not file.older:
-                raise _NotExpired
-            await self._check_in_effect(bucket, rule)
-
         file = await self._tree.lookup(bucket, key)
         versions = await self._versions.of(bucket, key, file.attr.ino if file else 0)
         if not versions:
@@ -216,6 +211,8 @@ class Expiry:
                 since_ns = max(versions[0].attr.btime_ns, time_of(versions[0].metadata.id))
         is_old = _expires_markers(rule) and now_ms - since_ns // 1_000_000 >= rule.days * DAY_MS
         deleted = 0
+        newer = {file.attr.ino} if file else {versions[0].attr.ino} if removed else set()
+        check = partial(self._check_version, bucket, rule, newer)
         for number, version in enumerate(older if rule.versions_days else ()):
             expired = now_ms - since_ns // 1_000_000 >= rule.versions_days * DAY_MS
             since_ns = min(since_ns, arrival_ns(version.attr, version.metadata, bucket.name, key))
@@ -225,12 +222,42 @@ class Expiry:
                 and _matches(version.attr, version.metadata, rule)
             ):
                 with _skipping():
-                    await self._versions.remove_version(bucket, key, version.id, check)
+                    unchanged = partial(check, version, is_filtered=True)
+                    await self._versions.remove_version(bucket, key, version.id, unchanged)
                     deleted += 1
+                    continue
+            newer.add(version.attr.ino)
         if (rule.markers or is_old) and removed and deleted == len(older):
-            await self._versions.remove_version(bucket, key, versions[0].id, check)
+            unchanged = partial(check, versions[0], is_filtered=False)
+            await self._versions.remove_version(bucket, key, versions[0].id, unchanged)
             deleted += 1
         return deleted
+
+    async def _check_version(
+        self,
+        bucket: Bucket,
+        rule: ExpiryRule,
+        newer: set[int],
+        judged: Version,
+        found: ObjectFile,
+        *,
+        is_filtered: bool,
+    ) -> None:
+        """Raise _NotExpired if the facts by which a version expired have changed.
+
+        `newer` holds the inodes from which its age and its rank were counted.
+        """
+        # A version that became current again is kept, and so is another with the id `null`.
+        if not found.older or found.attr.ino != judged.attr.ino:
+            raise _NotExpired
+        current = await self._tree.lookup(bucket, judged.key)
+        present = {entry.ino for entry in await self._versions.names(bucket, judged.key)}
+        if not newer <= present | {current.attr.ino if current else 0}:
+            raise _NotExpired
+        metadata = await read_metadata(self._files, found.attr)
+        if is_filtered and not _matches(found.attr, metadata, rule):
+            raise _NotExpired
+        await self._check_in_effect(bucket, rule)
 
     async def _abort_uploads(self, bucket: Bucket, rule: ExpiryRule, now_ms: int) -> int:
         aborted = 0

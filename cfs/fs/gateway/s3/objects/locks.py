@@ -21,7 +21,7 @@ from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.auth.admitted import Admitted
 from cfs.fs.gateway.s3.objects.metadata import read_metadata
-from cfs.fs.gateway.s3.objects.settings import DAY_MS, LockConfiguration
+from cfs.fs.gateway.s3.objects.settings import DAY_MS, BucketConfiguration, LockConfiguration
 from cfs.fs.gateway.s3.objects.tree import Destination, Tree
 from cfs.fs.gateway.s3.objects.versions import NULL, Versions
 from cfs.fs.gateway.s3.protocol.errors import S3Error
@@ -45,11 +45,9 @@ class NewLock(NamedTuple):
 
     retention: Retention | None
     hold: bool
-    now_ns: int
-    """The time from which a default retention period counts."""
 
     @classmethod
-    def of(cls, files: Files, bucket: Admitted, headers: Mapping[str, str], now_ns: int) -> NewLock:
+    def of(cls, files: Files, bucket: Admitted, headers: Mapping[str, str]) -> NewLock:
         """Parse the Object Lock headers of a request. Raises S3Error."""
         mode, until, hold = (headers.get(name, "") for name in HEADERS)
         if mode or until or hold:
@@ -58,20 +56,13 @@ class NewLock(NamedTuple):
             raise S3Error("InvalidArgument", f"send both {MODE} and {UNTIL}, or neither")
         if hold not in {"", ON, OFF}:
             raise S3Error("InvalidArgument", f"{HOLD} must be {ON} or {OFF}, not {hold}")
-        return cls(
-            read_retention(mode, until, "InvalidArgument") if mode else None, hold == ON, now_ns
-        )
+        return cls(read_retention(mode, until, "InvalidArgument") if mode else None, hold == ON)
 
     def at(
         self, destination: Destination, tree: Tree, versions: Versions, bucket: Admitted, key: bytes
     ) -> Destination:
         """Arrange for a new object to get its S3 Object Lock when stored, if it needs one."""
-        default = bucket.settings.lock
-        if default is None or not (self.retention or self.hold or default.mode):
-            return destination
-        return destination._replace(
-            finish=partial(self._lock, tree, versions, bucket, key, default)
-        )
+        return destination._replace(finish=partial(self._lock, tree, versions, bucket, key))
 
     async def _lock(
         self,
@@ -79,14 +70,16 @@ class NewLock(NamedTuple):
         versions: Versions,
         bucket: Admitted,
         key: bytes,
-        default: LockConfiguration,
         stored: Attr,
+        settings: BucketConfiguration | None,
     ) -> None:
+        default = (settings or bucket.settings).lock
+        if default is None or not (self.retention or self.hold or default.mode):
+            return
         files = tree.files
         retention = self.retention
-        if retention is None and default.mode:
-            begins_ns = self.now_ns + max(0, stored.ctime_ns - stored.btime_ns)  # the upload's end
-            until_ms = begins_ns // _NS_PER_MS + period_days(default) * DAY_MS
+        if retention is None and default.mode:  # the period counts from the upload's end
+            until_ms = versions.clock.time_ns() // _NS_PER_MS + period_days(default) * DAY_MS
             retention = Retention(RetentionMode[default.mode], until_ms * _NS_PER_MS)
         await anchor(tree, bucket, key)
         attr = await files.retention.set(

@@ -41,6 +41,7 @@ _IMPORTED_ID_CHARACTERS = 36
 FOREIGN_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 """Matches MinIO's version ids, which applications may have recorded before an import."""
 _ASSIGNED_ID = re.compile(r"[0-9a-f]{24}")
+_POSITION = re.compile(r"[0-9a-f]{16}")
 _LENGTH_BYTES = 5
 """Bytes per packed big-endian part length; a part is at most 5 GiB."""
 
@@ -154,6 +155,12 @@ def stored_metadata(value: bytes | None) -> ObjectMetadata:
 def time_of(version: str) -> int:
     """Return the cluster's time at which a version id was assigned; 0 if it holds none."""
     return ID_TIME_MAX - int(version[:16], 16) if _ASSIGNED_ID.fullmatch(version) else 0
+
+
+def position_time(position: str) -> int:
+    """Return the time by which any version id or position sorts; 0 if none can sort before it."""
+    inverted = int(position[:16], 16) if _POSITION.match(position) else 0
+    return inverted and ID_TIME_MAX - inverted
 
 
 def imported_id(time_ns: int, foreign: str) -> str:

@@ -1,13 +1,14 @@
 """The owner and the permissions of an S3 object that a request stores.
 
 The decision is made, and a forbidden ACL refused, before the body is read. It is applied to the new
-file before that has its final name.
+file before that has its final name, and made again then if the bucket's settings have changed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
 
 from cfs.core.api.meta import Attr
 from cfs.fs.client.files import Files
@@ -17,7 +18,7 @@ from cfs.fs.gateway.s3.auth.authorization import limited_key
 from cfs.fs.gateway.s3.auth.grants import FULL, OWNER, PRIVATE, Grant, Grants
 from cfs.fs.gateway.s3.objects import locks
 from cfs.fs.gateway.s3.objects.permissions import Permissions
-from cfs.fs.gateway.s3.objects.tree import Destination
+from cfs.fs.gateway.s3.objects.tree import Destination, Location
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.request import S3Request
 
@@ -46,6 +47,8 @@ class NewObject:
     gid: int
     wanted: Grants | None
     """The requested ACL, or None if the S3 request has none."""
+    redo: Callable[[Admitted], NewObject] | None = None
+    """Callback that makes the same request's decision for other settings. Raises S3Error."""
 
     @classmethod
     def of(
@@ -60,14 +63,22 @@ class NewObject:
         owner = bucket.attr if is_for_owner else request.user or bucket.principal
         wanted = canned.from_headers(headers, request.access, owner.uid, bucket.attr.uid)
         check_grants(request, bucket, wanted or ())
-        return cls(files, bucket, owner.uid, owner.gid, None if bucket.legacy else wanted)
+        redo = partial(cls.of, files, request, headers=headers)
+        return cls(files, bucket, owner.uid, owner.gid, None if bucket.legacy else wanted, redo)
 
     def at(self, destination: Destination) -> Destination:
         """Arrange for a new S3 object to get its owner and permissions when it is stored."""
-        return destination._replace(permit=self._permit)
+        return destination._replace(permit=self.permit)
 
-    async def _permit(self, new: Permissions, replaced: Attr | None) -> Permissions:
-        bucket = self.bucket
+    async def permit(
+        self, new: Permissions, location: Location, replaced: Attr | None
+    ) -> Permissions:
+        """Return the permissions of the new file. Raises S3Error."""
+        bucket, now = self.bucket, location.settings or self.bucket.settings
+        then = bucket.settings
+        if self.redo is not None and (now.ownership, now.block) != (then.ownership, then.block):
+            bucket = replace(bucket, settings=now, legacy=bucket.legacy and not now.ownership)
+            return await self.redo(bucket).permit(new, location, replaced)
         wanted = self.wanted if self.wanted is not None else await self._default(new, replaced)
         keeps_owner = replaced is not None and wanted is None
         if new.uid != self.uid and (not keeps_owner or bucket.settings.ownership == ENFORCED):

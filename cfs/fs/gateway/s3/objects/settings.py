@@ -19,7 +19,7 @@ from cfs.core.formats import UNREADABLE
 from cfs.core.meta import access
 from cfs.fs.client.bucket_settings import PREFIX
 from cfs.fs.client.files import Files
-from cfs.fs.gateway.s3.objects.tree import Bucket
+from cfs.fs.gateway.s3.objects.routes import Bucket
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 
 XATTR_BYTES_MAX = 64 << 10

@@ -32,6 +32,7 @@ from cfs.fs.gateway.s3.objects.routes import Route as Route
 from cfs.fs.gateway.s3.objects.routes import Trail as Trail
 from cfs.fs.gateway.s3.objects.routes import busy as busy
 from cfs.fs.gateway.s3.objects.routes import retry_on_enoent as retry_on_enoent
+from cfs.fs.gateway.s3.objects.settings import BucketConfiguration
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.net.ports import Entropy, WallClock
 
@@ -57,6 +58,10 @@ class Location(NamedTuple):
 
     New files go elsewhere.
     """
+    settings: BucketConfiguration | None = None
+    """The bucket's settings at the time of storing, which may be hours after the admission."""
+    discards: bool = False
+    """Whether `keep` may delete a version."""
 
 
 class Destination(NamedTuple):
@@ -74,19 +79,22 @@ class Destination(NamedTuple):
     """
     clean_up: Callable[[], Awaitable[None]] | None = None
     """Callback that removes the newly created directories if storing the S3 object fails."""
-    permit: Callable[[Permissions, Attr | None], Awaitable[Permissions]] | None = None
+    decide: Callable[[Location, Attr | None], Awaitable[Location]] | None = None
+    """Callback that applies the bucket's settings to the location, and assigns the version id.
+
+    It runs when the data is complete, after the lookup of the replaced file, which it receives.
+    """
+    permit: Callable[[Permissions, Location, Attr | None], Awaitable[Permissions]] | None = None
     """Callback that adjusts the permissions from `inheritance`; also receives the replaced file."""
     prepare: Callable[[Attr, Attr | None], Awaitable[None]] | None = None
     """Callback that adjusts a new S3 object's file before it is linked into place.
 
     Also receives the replaced one. The file has its permissions by then.
     """
-    finish: Callable[[Attr], Awaitable[None]] | None = None
+    finish: Callable[[Attr, BucketConfiguration | None], Awaitable[None]] | None = None
     """Callback that applies Object Lock once the file is durable under its name."""
     modified_ns: int | None = None
     """The modification time of an imported object."""
-    discards: bool = False
-    """Whether the location's `keep` may delete a version."""
 
 
 class ObjectFile(NamedTuple):

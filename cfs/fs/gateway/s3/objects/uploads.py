@@ -141,7 +141,7 @@ class Completion(NamedTuple):
     @property
     def is_slow(self) -> bool:
         """Whether completing the upload may take longer than a client's timeout."""
-        return len(self.parts) > QUICK_PARTS_MAX or sum(self.metadata.parts) > QUICK_BYTES_MAX
+        return _is_slow(self.metadata.parts)
 
 
 class Uploads:
@@ -269,7 +269,10 @@ class Uploads:
                 "BadDigest",
                 f"the combined {name.upper()} of the parts does not match the expected checksum",
             )
-        destination = await self._versions.begin(bucket, upload.key, metadata)
+        # The headers of a slow response, with the version id, are sent before the object is stored.
+        destination = await self._versions.begin(
+            bucket, upload.key, metadata, promises_id=_is_slow(metadata.parts)
+        )
         metadata.upload = upload.id
         return Completion(upload, parts, metadata, destination)
 
@@ -281,7 +284,7 @@ class Uploads:
             upload = await self.find(bucket, join.upload.id)
             if attr := await self._stored(bucket, upload):  # by a gateway that then died
                 if join.destination.finish is not None:
-                    await join.destination.finish(attr)
+                    await join.destination.finish(attr, None)
                 raise S3Error("NoSuchUpload", f"upload {upload.id} was completed")
             async with self._counted_once(join.parts):
                 with caused_by(Cause.COMPLETE_UPLOAD):  # this outlasts the request's handler
@@ -409,6 +412,10 @@ class Uploads:
                 await self.abort(bucket, upload)
         await leftovers.remove(self._tree, bucket)
         return True
+
+
+def _is_slow(sizes: list[int]) -> bool:
+    return len(sizes) > QUICK_PARTS_MAX or sum(sizes) > QUICK_BYTES_MAX
 
 
 def select_parts(wanted: list[RequestedPart], stored: list[Part]) -> list[Part]:

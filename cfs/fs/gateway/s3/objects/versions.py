@@ -7,6 +7,10 @@ begin with an inverted timestamp, so the newest sorts first. Files written throu
 objects stored before versioning was enabled, have the id `null`. A deletion leaves a delete marker,
 an empty version flagged as such.
 
+A version gets its id when it becomes current, not when its request begins, and the id sorts before
+that of its predecessor whatever the gateways' clocks say. The order of the ids is therefore the
+order in which the versions were current.
+
 An id names one content. A file that a program has changed has a new one (`metadata.derived_id`).
 So has a current file whose id belongs to another file here: a copy that a restore made of a
 noncurrent version, or a second `null` version. A name here only gives a version its position.
@@ -47,6 +51,7 @@ from cfs.fs.gateway.s3.objects.metadata import (
     key_digest,
     newest_first,
     origin_of,
+    position_time,
     read_metadata,
     stored_metadata,
 )
@@ -59,6 +64,7 @@ from cfs.fs.gateway.s3.objects.tree import (
     DirEntry,
     Location,
     ObjectFile,
+    Route,
     Tree,
     busy,
     retry_on_enoent,
@@ -73,6 +79,11 @@ ENABLED, SUSPENDED = "Enabled", "Suspended"
 
 Condition = Callable[[ObjectFile], Awaitable[None]]
 """Callback that raises unless an S3 object's file may be deleted."""
+_Assign = Callable[[str, Attr | None, Route | None], Awaitable[str]]
+"""Callback that sets a new version's id, given the bucket's versioning and the replaced file.
+
+It returns the versioning that applies to this version.
+"""
 
 
 class Version(NamedTuple):
@@ -117,7 +128,8 @@ def is_taken(kept: Iterable[VersionEntry], ino: int, metadata: ObjectMetadata) -
 
 def position_of(attr: Attr, version: str) -> str:
     """Return the name under which a current version would be kept."""
-    return version or newest_first(attr.mtime_ns) + NULL
+    # A program can set an mtime in the future, which later versions would have to exceed.
+    return version or newest_first(min(attr.mtime_ns, attr.ctime_ns)) + NULL
 
 
 class Versions:
@@ -127,24 +139,64 @@ class Versions:
         self._tree = tree
         self._files: Files = tree.files
         self._writer = writer
-        self._clock = clock
+        self.clock = clock
         self._entropy = entropy
         self._unfinished = Unfinished(tree.files, entropy)
         self._relocation = Relocation(tree)
 
-    def new_id(self) -> str:
-        """Return a new S3 object version id, which sorts before all earlier ones."""
-        return newest_first(self._clock.time_ns()) + self._entropy.random_bytes(4).hex()
+    def _new_id(self, time_ns: int) -> str:
+        return newest_first(time_ns) + self._entropy.random_bytes(4).hex()
 
-    async def begin(self, bucket: Bucket, key: bytes, metadata: ObjectMetadata) -> Destination:
-        """Assign a new S3 object's version id and return where the object will be stored.
+    async def _newest_ns(
+        self, bucket: Bucket, key: bytes, current: Attr | None, route: Route | None = None
+    ) -> int:
+        """Return the time by which a key's newest version or delete marker sorts; 0 without one."""
+        if current is None or not stat.S_ISREG(current.mode):
+            kept = await self._kept(bucket, key, route)
+            return position_time(kept[0].name.decode()) if kept else 0
+        with suppress_errno(errno.ENOENT):
+            version = stored_metadata(await self._files.find_xattr(current.ino, XATTR)).id
+            return position_time(position_of(current, version))
+        return 0
 
-        In a versioned bucket, the destination preserves the replaced object.
+    async def _next_id(
+        self, bucket: Bucket, key: bytes, current: Attr | None, route: Route | None = None
+    ) -> str:
+        """Return a new version id that sorts before those of a key's other versions."""
+        newest_ns = await self._newest_ns(bucket, key, current, route)
+        return self._new_id(max(self.clock.time_ns(), newest_ns + 1))
+
+    async def _versioning(self, bucket: Bucket) -> str:
+        return (await read_settings(self._files, bucket.ino)).versioning
+
+    async def begin(
+        self, bucket: Bucket, key: bytes, metadata: ObjectMetadata, *, promises_id: bool = False
+    ) -> Destination:
+        """Return where a new S3 object will be stored; storing it sets the id in `metadata`.
+
+        In a versioned bucket, the destination preserves the replaced object. With `promises_id`
+        the id is set at once, and storing raises ServiceUnavailable if a later version exists.
         """
-        versioning = (await read_settings(self._files, bucket.ino)).versioning
-        metadata.id = self.new_id() if versioning == ENABLED else ""
+        promised = ""
+        if promises_id and await self._versioning(bucket) == ENABLED:
+            file = await self._tree.lookup(bucket, key)
+            promised = await self._next_id(bucket, key, file and file.attr)
+        metadata.id = promised
         metadata.key, metadata.upload, metadata.imported = key_digest(bucket.name, key), "", False
-        return self._current_destination(bucket, key, versioning)
+
+        async def assign(versioning: str, existing: Attr | None, route: Route | None) -> str:
+            if not promised:
+                metadata.id = ""
+                if versioning == ENABLED:
+                    metadata.id = await self._next_id(bucket, key, existing, route)
+                return versioning
+            if await self._newest_ns(bucket, key, existing, route) >= position_time(promised):
+                raise S3Error(
+                    "ServiceUnavailable", "the key got a newer version meanwhile; send this again"
+                )
+            return ENABLED
+
+        return self._current_destination(bucket, key, assign)
 
     async def begin_imported(
         self,
@@ -158,19 +210,21 @@ class Versions:
     ) -> Destination:
         """Return where to store a version with a given id, or "" for `null`, and a given time."""
         metadata.id, metadata.key, metadata.imported = version, key_digest(bucket.name, key), True
+
+        async def assign(versioning: str, _existing: Attr | None, _route: Route | None) -> str:
+            return ENABLED if version else SUSPENDED if versioning else ""
+
         if is_current:
-            is_versioned = (await read_settings(self._files, bucket.ino)).versioning
-            versioning = ENABLED if version else SUSPENDED if is_versioned else ""
-            destination = self._current_destination(bucket, key, versioning)
+            destination = self._current_destination(bucket, key, assign)
         else:
             name = version or newest_first(modified_ns) + NULL
             destination = self._noncurrent_destination(bucket, key, name)
         return destination._replace(modified_ns=modified_ns)
 
-    async def retire(self, bucket: Bucket, key: bytes) -> None:
+    async def retire(self, bucket: Bucket, key: bytes, condition: Condition) -> None:
         """Make a key's current version, if it has one, noncurrent behind an imported marker."""
         if await self._tree.lookup(bucket, key) is not None:
-            await self._displace(bucket, key, ENABLED, None)
+            await self._displace(bucket, key, condition, ENABLED)
             await self._relocation.unblock(bucket, key)
 
     def _noncurrent_destination(self, bucket: Bucket, key: bytes, name: str) -> Destination:
@@ -180,8 +234,8 @@ class Versions:
 
         return Destination(find)
 
-    def _current_destination(self, bucket: Bucket, key: bytes, versioning: str) -> Destination:
-        async def keep(attr: Attr | None) -> DirEntry | None:
+    def _current_destination(self, bucket: Bucket, key: bytes, assign: _Assign) -> Destination:
+        async def keep(versioning: str, attr: Attr | None) -> DirEntry | None:
             if attr is not None:
                 return await self._place_to_keep(bucket, key, attr, versioning)
             if versioning == SUSPENDED:
@@ -191,15 +245,22 @@ class Versions:
         async def find() -> Location:
             if bucket.trail is not None:  # a body can take hours, and belongs at its key
                 bucket.trail.found.clear()
-            location = await self._tree.prepare_location(bucket, key)
-            return location._replace(keep=keep) if versioning else location
+            return await self._tree.prepare_location(bucket, key)
 
-        return Destination(
-            find,
-            partial(self._tree.near, bucket, key),
-            partial(self._tree.clean_up, bucket, key),
-            discards=versioning == SUSPENDED,
-        )
+        async def near() -> Location:
+            location = await self._tree.near(bucket, key)
+            return location._replace(discards=await self._versioning(bucket) == SUSPENDED)
+
+        async def decide(location: Location, existing: Attr | None) -> Location:
+            settings = await read_settings(self._files, bucket.ino)
+            versioning = await assign(settings.versioning, existing, location.route)
+            return location._replace(
+                keep=partial(keep, versioning) if versioning else None,
+                settings=settings,
+                discards=versioning == SUSPENDED,
+            )
+
+        return Destination(find, near, partial(self._tree.clean_up, bucket, key), decide)
 
     async def _keep(self, bucket: Bucket, key: bytes, attr: Attr, versioning: str) -> None:
         await self._writer.keep(attr, await self._place_to_keep(bucket, key, attr, versioning))
@@ -348,10 +409,12 @@ class Versions:
                     return ObjectFile(dentry, found.attr, entry.caller, hidden=True, older=True)
         return None
 
-    async def _kept(self, bucket: Bucket, key: bytes) -> list[VersionEntry]:
+    async def _kept(
+        self, bucket: Bucket, key: bytes, route: Route | None = None
+    ) -> list[VersionEntry]:
         """List the hidden directory entries of an S3 key's versions, newest first."""
         tree, entries = self._tree, []
-        async for area, rest in tree.areas.on(bucket, await tree.route(bucket, key)):
+        async for area, rest in tree.areas.on(bucket, route or await tree.route(bucket, key)):
             directory = await tree.areas.directory(
                 area, [keys.NONCURRENT, *keys.encode_hidden(rest)]
             )
@@ -405,23 +468,22 @@ class Versions:
 
     async def remove(self, bucket: Bucket, key: bytes, condition: Condition | None = None) -> str:
         """Delete an object; in a versioned bucket, return the id of the new delete marker."""
-        versioning = (await read_settings(self._files, bucket.ino)).versioning
-        if versioning:
-            await self._tree.check_writable(bucket, key)
-        deleted = await self._displace(bucket, key, versioning, condition)
-        marker = await self._mark(bucket, key, versioning) if versioning else ""
+        began_ns = self.clock.time_ns()  # before that of a version which finds the key vacant
+        deleted, versioning = await self._displace(bucket, key, condition)
+        marker = await self._mark(bucket, key, versioning, began_ns) if versioning else ""
         if deleted is not None:
             if versioning:
                 await self._hide(bucket, key, deleted.attr.ino)
             await self._relocation.unblock(bucket, key)
         return marker
 
-    async def _mark(self, bucket: Bucket, key: bytes, versioning: str) -> str:
+    async def _mark(self, bucket: Bucket, key: bytes, versioning: str, time_ns: int) -> str:
         """Store a delete marker; return its id."""
         if versioning == SUSPENDED:
             await self._remove_null(bucket, key)  # a key has at most one `null` version
-        version = self.new_id() if versioning == ENABLED else ""
-        name = version or f"{self.new_id()[:16]}{NULL}"
+        time_ns = max(time_ns, await self._newest_ns(bucket, key, None) + 1)
+        version = self._new_id(time_ns) if versioning == ENABLED else ""
+        name = version or newest_first(time_ns) + NULL
         marker = ObjectMetadata(id=version, deleted=True, etag=EMPTY)
         await self._writer.put_bytes(
             self._noncurrent_destination(bucket, key, name), b"", marker, {}
@@ -429,14 +491,20 @@ class Versions:
         return version or NULL
 
     async def _displace(
-        self, bucket: Bucket, key: bytes, versioning: str, condition: Condition | None
-    ) -> ObjectFile | None:
-        """Unlink the current object, keeping it as a noncurrent version in a versioned bucket."""
+        self, bucket: Bucket, key: bytes, condition: Condition | None, forced: str = ""
+    ) -> tuple[ObjectFile | None, str]:
+        """Unlink the current object, keeping it as a noncurrent version in a versioned bucket.
+
+        Also returns the versioning that applied: `forced`, or else the bucket's.
+        """
         for _ in range(TRIES):
             file = await self._tree.lookup(bucket, key)
+            versioning = forced or await self._versioning(bucket)  # not older than the file
+            if versioning and not forced:
+                await self._tree.check_writable(bucket, key)
             if file is None:
                 await self._tree.clean_up(bucket, key, deleted=True)  # see `leftovers`
-                return None
+                return None, versioning
             with suppress_errno(errno.ENOENT):
                 if condition is not None or versioning:  # the removal itself checks again
                     await self._tree.check_removable(bucket, key, file)
@@ -446,7 +514,7 @@ class Versions:
                     await self._keep(bucket, key, file.attr, versioning)
                 removed = await self._tree.remove_found(bucket, key, file)
                 if removed or not (versioning or condition or file.hidden):  # or it was replaced
-                    return file
+                    return file, versioning
         raise busy()
 
     async def _hide(self, bucket: Bucket, key: bytes, ino: int) -> None:

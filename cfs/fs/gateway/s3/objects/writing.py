@@ -7,6 +7,10 @@ cannot stay in memory is written to an unnamed file. Its parent directories are 
 file is linked, only once the body is complete and verified.
 A failed request removes those directories again. `leftovers` covers a gateway crash between these
 steps.
+
+A body can take hours, and the last step can wait for an election. Whatever depends on the bucket's
+settings or on the key's history is therefore decided after the body (`Destination.decide`), and the
+last step replaces only the file that this decision has seen.
 """
 
 from __future__ import annotations
@@ -56,6 +60,8 @@ SMALL_BYTES = 1 << 20
 """Largest S3 upload body, in bytes, that is read whole before any of it is uploaded."""
 PIECE_BYTES = 1 << 20
 OBJECT_BYTES_MAX = 5 << 40
+EXACT_TRIES = TRIES // 2
+"""The lost races after which a plain overwrite replaces any file, so that it cannot starve."""
 
 Fill = Callable[[int], Awaitable[ObjectMetadata]]
 """Callback that writes an S3 object's data to an open file and returns its metadata."""
@@ -112,8 +118,8 @@ class Writer:
     ) -> Stored:
         """Store an object whose contents are complete."""
 
-        async def store(location: Location, existing: Attr | None) -> Stored:
-            op = await self._one_operation(destination, location, existing, conditions)
+        async def store(location: Location, existing: Attr | None, replaces: int) -> Stored:
+            op = await self._one_operation(destination, location, existing, replaces)
             if op is not None:
                 return await self._put_whole(op, data, metadata)
             if isinstance(data, Joined):
@@ -121,7 +127,7 @@ class Writer:
             body = data.data if isinstance(data, EarlyUpload) else data
             async with self._unfinished.name(location.parent) as name:
                 return await self._put_bytes(
-                    destination, location, name, existing, body, metadata, conditions
+                    destination, location, name, existing, body, metadata, replaces
                 )
 
         return await self._store_retrying(destination, conditions, store)
@@ -137,7 +143,9 @@ class Writer:
         """Store the concatenation of some files with one operation; None if that is impossible."""
         if not self._may_store_whole(destination):
             return None
-        await retry_on_enoent(lambda: self._check_near(destination, conditions))
+        location, _ = await retry_on_enoent(lambda: self._check_near(destination, conditions))
+        if location.discards:
+            return None
         joined = await self._files.whole_files.join(parts, reader)
         with suppress(_NeedsCopy, Condemned):
             return joined and await self.put_bytes(destination, joined, metadata, conditions)
@@ -147,11 +155,11 @@ class Writer:
         self,
         destination: Destination,
         conditions: Mapping[str, str],
-        store: Callable[[Location, Attr | None], Awaitable[Stored]],
+        store: Callable[[Location, Attr | None, int], Awaitable[Stored]],
     ) -> Stored:
         """Store an S3 object at its destination, retrying if that changes concurrently."""
         async with _cleanup_on_failure(destination):
-            for _ in range(TRIES):
+            for attempt in range(TRIES):
                 location = await destination.find()
                 with suppress(_Moved):
                     # Requests for one key take turns, or all but one would have to start again.
@@ -159,9 +167,11 @@ class Writer:
                         existing = await self._check(location, conditions)
                         if existing is None and location.occupied:
                             continue
-                        stored = await store(location, existing)
+                        location = await _decided(destination, location, existing)
+                        replaces = _replaces(location, existing, conditions, attempt)
+                        stored = await store(location, existing, replaces)
                     if destination.finish is not None:
-                        await destination.finish(stored.attr)
+                        await destination.finish(stored.attr, location.settings)
                     return stored
             raise busy()
 
@@ -170,11 +180,12 @@ class Writer:
         destination: Destination,
         location: Location,
         existing: Attr | None,
-        conditions: Mapping[str, str],
+        replaces: int,
     ) -> Store | None:
         """Return the operation that stores an object, without its contents, if one can."""
         files, parent = self._files, location.parent
-        if not self._may_store_whole(destination):
+        # An operation meets the quotas last, when a discarded version would be gone already.
+        if location.discards or not self._may_store_whole(destination):
             return None
         try:
             kept_as = None if location.keep is None else await location.keep(existing)
@@ -195,14 +206,12 @@ class Writer:
             xattrs=tuple(permissions.xattrs()),
             mtime_ns=destination.modified_ns,
             kept_as=kept_as and (kept_as.parent, kept_as.name),
-            replaces=0 if existing is None else _replaces(location, existing, conditions),
+            replaces=0 if existing is None else replaces,
             caller=location.caller,
         )
 
     def _may_store_whole(self, destination: Destination) -> bool:
-        # An operation meets the quotas last, when a discarded version would be gone already.
-        is_plain = destination.prepare is None and not destination.discards
-        return is_plain and self._files.whole_files.available
+        return destination.prepare is None and self._files.whole_files.available
 
     async def _put_whole(self, op: Store, data: Contents, metadata: ObjectMetadata) -> Stored:
         metadata.ino, metadata.version = op.ino, 1 + bool(data)
@@ -227,7 +236,7 @@ class Writer:
         existing: Attr | None,
         data: bytes | memoryview,
         metadata: ObjectMetadata,
-        conditions: Mapping[str, str],
+        replaces: int,
     ) -> Stored:
         files, parent = self._files, location.parent
         try:
@@ -250,7 +259,7 @@ class Writer:
             await self._date(destination, attr)
             metadata.ino, metadata.version = attr.ino, attr.data_version + bool(data)
             await files.setxattr(attr.ino, XATTR, metadata.encoded())
-            await self._rename(location, name, existing, conditions)
+            await self._rename(location, name, existing, replaces)
             await files.fsync(handle)
             attr = await files.getattr(attr.ino)
             if attr.data_version != metadata.version:  # the data was committed in several steps
@@ -287,11 +296,11 @@ class Writer:
             await files.fsync(handle)
             attr = await files.getattr(attr.ino)
             metadata.ino, metadata.version = attr.ino, attr.data_version
-            await files.setxattr(attr.ino, XATTR, metadata.encoded())
 
-            async def name(location: Location, existing: Attr | None) -> Stored:
+            async def name(location: Location, existing: Attr | None, replaces: int) -> Stored:
+                await files.setxattr(attr.ino, XATTR, metadata.encoded())
                 await self._prepare(destination, location, await files.getattr(attr.ino), existing)
-                await self._name(location, attr.ino, existing, conditions)
+                await self._name(location, attr.ino, existing, replaces)
                 await files.fsync(handle)
                 return Stored(await files.getattr(attr.ino), metadata)
 
@@ -317,7 +326,7 @@ class Writer:
             await destination.prepare(await self._files.getattr(attr.ino), existing)
 
     async def _name(
-        self, location: Location, ino: int, existing: Attr | None, conditions: Mapping[str, str]
+        self, location: Location, ino: int, existing: Attr | None, replaces: int
     ) -> None:
         """Link a newly written unnamed file into place as an S3 object.
 
@@ -330,7 +339,7 @@ class Writer:
             return
         async with self._unfinished.name(location.parent) as name:
             await self._link(location, ino, name)
-            await self._rename(location, name, existing, conditions)
+            await self._rename(location, name, existing, replaces)
 
     async def _link(self, location: Location, ino: int, name: bytes) -> None:
         try:
@@ -339,10 +348,9 @@ class Writer:
             raise _moved(error) from None
 
     async def _rename(
-        self, location: Location, name: bytes, existing: Attr | None, conditions: Mapping[str, str]
+        self, location: Location, name: bytes, existing: Attr | None, replaces: int
     ) -> None:
         """Rename a temporary file over the S3 object whose preconditions were checked."""
-        replaces = _replaces(location, existing, conditions)
         flags = 0 if replaces else RENAME_NOREPLACE
         try:
             if location.keep is not None:
@@ -393,6 +401,8 @@ class Writer:
 
         async def begin() -> EarlyUpload | None:
             location, _ = await self._check_near(destination, conditions)
+            if location.discards:
+                return None
             owner = location.owner
             new = Create(parent=location.parent, name=b"", mode=0, uid=owner.uid, gid=owner.gid)
             return await self._files.whole_files.begin(length, new)
@@ -438,17 +448,32 @@ class Writer:
         self._buffers.append(receive_buffer)
 
 
+async def _decided(destination: Destination, location: Location, existing: Attr | None) -> Location:
+    if destination.decide is None:
+        return location
+    try:
+        return await destination.decide(location, existing)
+    except FsError as error:
+        raise _moved(error) from None
+
+
 async def _permissions(
     destination: Destination, directory: Attr, location: Location, existing: Attr | None
 ) -> Permissions:
     wanted = inheritance.wanted(directory, location, existing)
-    return wanted if destination.permit is None else await destination.permit(wanted, existing)
+    if destination.permit is None:
+        return wanted
+    return await destination.permit(wanted, location, existing)
 
 
-def _replaces(location: Location, existing: Attr | None, conditions: Mapping[str, str]) -> int:
+def _replaces(
+    location: Location, existing: Attr | None, conditions: Mapping[str, str], attempt: int
+) -> int:
     """Return the only inode that a new object may replace; 0 for none, and -1 for any."""
     conditional = "if-match" in conditions or "if-none-match" in conditions
     conditional |= location.keep is not None or _is_hidden(location)
+    # Versioning can be enabled, and a version stored, while the operation is on its way.
+    conditional |= location.settings is not None and attempt < EXACT_TRIES
     return -1 if not conditional else 0 if existing is None else existing.ino
 
 

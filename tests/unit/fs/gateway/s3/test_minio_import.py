@@ -303,6 +303,44 @@ def test_a_file_that_was_moved_or_linked_in_cfs_outlives_its_original(moved, ser
     assert (mount.read("moved"), mount.read("linked")) == (b"x", b"y")
 
 
+@pytest.mark.parametrize("versioned", [False, True])
+def test_an_object_that_is_written_in_cfs_during_a_download_stays(moved, versioned):
+    minio, here = moved.minio, {"Bucket": moved.bucket, "Key": "k"}
+    version = minio.add(b"k", b"from MinIO")
+    if not versioned:
+        minio.documents.clear()
+        minio.stored, minio.data["null"] = [version._replace(id="null")], b"from MinIO"
+    minio.faults[b"k"] = lambda: moved.s3.put_object(**here, Body=b"mine") and None
+    counts, messages = moved.run()
+    assert (counts.failures, moved.contents()) == (1, [b"mine"])
+    assert "written in CFS" in messages[-1]
+
+
+def test_an_object_that_is_written_in_cfs_while_a_deletion_is_confirmed_stays(moved):
+    minio = moved.minio
+    minio.documents.clear()
+    minio.stored, minio.data["null"] = [minio.add(b"k", b"old")._replace(id="null")], b"old"
+    moved.run()
+    minio.stored = []
+    minio.is_gone = lambda *_: bool(moved.s3.put_object(Bucket=moved.bucket, Key="k", Body=b"mine"))
+    assert (moved.run(delete=True)[0].failures, moved.contents()) == (1, [b"mine"])
+
+
+def test_an_imported_marker_does_not_hide_an_object_that_was_just_written_in_cfs(moved):
+    moved.minio.add(b"k", b"old")
+    moved.run()
+    moved.minio.add(b"k", None, time_s=2)
+    here, store = {"Bucket": moved.bucket, "Key": "k"}, objects.Copier._store
+
+    async def late(*arguments, **more):
+        await trio.to_thread.run_sync(lambda: moved.s3.put_object(**here, Body=b"mine"))
+        return await store(*arguments, **more)
+
+    with mock.patch.object(objects.Copier, "_store", late):
+        assert moved.run()[0].failures == 1
+    assert moved.s3.get_object(**here)["Body"].read() == b"mine"
+
+
 def test_a_copy_that_was_renamed_in_cfs_is_no_removed_bucket(moved, served):
     moved.minio.add(b"a", b"a")
     moved.run()
