@@ -15,6 +15,7 @@ import re
 import time
 import tomllib
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -134,8 +135,11 @@ def _check_new(disk: Path, present: Sequence[Path], directory: Path, *, unmounte
             raise Refused(
                 f"{quoted(disk)} is a part of the disk {quoted(other)}: choose another path"
             )
-    where = mount_point(disk)
-    if not unmounted and where in ("/", *map(mount_point, (directory, *present))):
+    where, used = mount_point(disk), {"/", mount_point(directory)}
+    for other in present:
+        with suppress(OSError):  # a dead XFS fails even this, so the new disk is not on it
+            used.add(mount_point(other))
+    if not unmounted and where in used:
         raise Refused(
             f"{quoted(disk)} is on the file system at {quoted(where)}, which is in use: mount the "
             "disk there, or add --unmounted to use that file system"

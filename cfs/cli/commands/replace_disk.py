@@ -9,8 +9,10 @@ the lost data.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import shutil
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated
 
@@ -55,12 +57,14 @@ def replace_disk(
             raise Refused(f"{directory} is a {member.role} node; specify a storage node with --dir")
         disk_list = DiskList(ports.note(FILE_NAME), str(directory))
         owned, lost = _find_lost(ports, disk_list, directory, disk)
-    warning = "" if unmounted else _check_mounted(ports, lost)
+    with _advising(lost.path):
+        warning = "" if unmounted else _check_mounted(ports, lost)
     warning += _check_size(lost)
     given_up = msgspec.structs.replace(
         lost, given_up=True, mount_point=msgspec.UNSET if unmounted else lost.mount_point
     )
-    chown_new_disk(Path(lost.path), directory.stat())
+    with _advising(lost.path):
+        chown_new_disk(Path(lost.path), directory.stat())
     with acting_as_owner(directory):
         disk_list.write(
             given_up if entry is lost else entry
@@ -86,6 +90,20 @@ def replace_disk(
         disk=lost.path,
         disk_id=lost.disk_id,
     )
+
+
+@contextlib.contextmanager
+def _advising(path: str) -> Iterator[None]:
+    """Turn the I/O error of a dead file system that is still mounted into advice."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        raise Refused(
+            f"disk {path} is still present, but cannot be read ({error.strerror}): unmount it "
+            "(umount -l), and mount the new disk there first"
+        ) from None
 
 
 def _check_mounted(ports: SystemPorts, lost: OwnedDisk) -> str:
@@ -122,10 +140,12 @@ def _find_lost(
     """Return a storage node's disks, and the failed one to replace. Raises NotFound, Refused."""
     member = ports.node_directory.membership()
     configured = [place.path for place in ports.disks()]
+    cluster_map = ports.node_directory.load_map()
 
     def id_at(path: str) -> str:
         try:
-            return disk_at(path, member.cluster_id, member.node_id, ports.node_directory.load_map())
+            with _advising(path):
+                return disk_at(path, member.cluster_id, member.node_id, cluster_map)
         except PermissionError:
             return ""  # a new file system that is still closed to the node's user
 

@@ -174,3 +174,29 @@ def test_the_disk_of_another_node_is_reported_with_the_name_of_its_machine(node:
     owner = SimpleNamespace(node_id=1, name="s1", host="first.example")
     with pytest.raises(Refused, match=r"which is s1 at first\.example: put the disk back"):
         disk_at(f"{node}/a", b"c" * 16, 2, SimpleNamespace(node={1: owner}.get))
+
+
+@pytest.mark.parametrize("is_drained", [False, True])
+def test_a_dead_disk_that_is_still_mounted_bars_only_its_own_path(
+    node: Path, monkeypatch, *, is_drained: bool
+):
+    def dead(call):
+        def failing(path, *args, **options):
+            if str(path).startswith(f"{node}/a"):  # as on an XFS that has shut down
+                raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))
+            return call(path, *args, **options)
+
+        return failing
+
+    disk_list = DiskList(RealStateFile(node / FILE_NAME), str(node))
+    disk_list.write(listed := (OwnedDisk(disk_id="aa", path=f"{node}/a", removed=is_drained),))
+    (node / "c").mkdir()
+    monkeypatch.setattr(os, "stat", dead(os.stat))
+    monkeypatch.setattr(os, "open", dead(os.open))
+    with pytest.raises(Refused, match=r"is still present, but cannot be read .* unmount it"):
+        replace_disk(node, node / "a")
+    assert disk_list.read() == listed
+    with pytest.raises(Refused, match="mount the disk there"):
+        add_disk(node, node / "c")
+    add_disk(node, node / "c", unmounted=True)
+    assert f"{node}/c" in [place.path for place in SystemPorts(node).disks()]
