@@ -34,6 +34,7 @@ from cfs.fs.node.malloc import METADATA
 from cfs.fs.node.process import Process, configuration_of, run_until_signal
 from cfs.fs.node.quantity import ConfigurationError, parse_address, parse_host
 from cfs.fs.node.readdress import apply_section
+from cfs.fs.node.stopping import exit_without
 
 if TYPE_CHECKING:
     from cfs.fs.gateway.https import FileCertificate
@@ -131,14 +132,18 @@ def _run_meta(
             await node.hand_over()
 
     with _without_traceback(directory):
-        run_until_signal(
-            directory,
-            run,
-            name="meta",
-            before_stop=hand_over,
-            memory=METADATA,
-            configuration=configuration,
-        )
+        try:
+            run_until_signal(
+                directory,
+                run,
+                name="meta",
+                before_stop=hand_over,
+                memory=METADATA,
+                configuration=configuration,
+            )
+        finally:
+            for node in served:
+                node.release()
 
 
 @app.command()
@@ -160,6 +165,7 @@ def storage(directory: Directory, metrics: Metrics = "") -> None:
 
     async def run(nursery: trio.Nursery) -> None:
         node = kind(directory)
+        node.service.on_stuck = partial(exit_without, directory)
         node.process.metrics = metrics or node.process.metrics
         allow_crash(node.process, nursery)
         await node.run(nursery)

@@ -242,8 +242,11 @@ class LmdbStore:
         """Return whether the disk's free space is nearly down to the store's reserved space."""
         return self._reserve.is_low()
 
-    def close(self) -> None:
-        """Close the store, first syncing it if it was opened with `sync=False`."""
+    def close(self, *, needs_check: bool = False) -> None:
+        """Close the store, first syncing it if it was opened with `sync=False`.
+
+        With `needs_check`, the next user examines it as after a crash.
+        """
         examination = self._examination
         if examination is not None and not examination.complete:
             examination.stop()
@@ -255,6 +258,8 @@ class LmdbStore:
             self._env.close()
             if self._blocks is not None:
                 self._blocks.close()
+            if needs_check:
+                return
             if self._suspect or self._damage:
                 (self._path / PROGRESS).unlink(missing_ok=True)
             elif examination is None or examination.complete:

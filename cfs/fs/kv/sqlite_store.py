@@ -12,6 +12,7 @@ Any thread may call, and all calls exclude one another. Scans are not snapshots.
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import sqlite3
 import threading
@@ -148,6 +149,10 @@ class SqliteStore:
                 self._connection.close()
                 with suppress(OSError):  # a full XFS could not create it at the next start
                     _log_of(self._file).touch(mode=0o600)
+
+    def leave_open(self) -> None:
+        """Keep even Python's exit from closing the store, which removes its log by name."""
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._connection))
 
     def _prepare(self, page_bytes: int, *, read_only: bool) -> None:
         is_new = not (read_only or self._file.stat().st_size)

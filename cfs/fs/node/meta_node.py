@@ -22,7 +22,7 @@ from cfs.core.api.methods import (
     ROOT_WRITER,
 )
 from cfs.core.api.store import IsWriter, Writer
-from cfs.core.errors import Corrupt
+from cfs.core.errors import CfsError, Corrupt
 from cfs.core.formats import UNREADABLE
 from cfs.core.ids import ROOT_GROUP
 from cfs.core.machine import StateMachine
@@ -33,6 +33,7 @@ from cfs.fs.client.files import Files
 from cfs.fs.data.fragment_client import FragmentClient
 from cfs.fs.data.fragments import Fragments, ReadCounters
 from cfs.fs.data.uploader import Uploader
+from cfs.fs.disk.real import RealDirectory
 from cfs.fs.display.escaping import quoted
 from cfs.fs.gateway import supervisor
 from cfs.fs.kv.lmdb_store import LmdbStore
@@ -238,7 +239,7 @@ class MetaNode:
         Raises Corrupt, or Refused if they are missing or foreign.
         """
         process = self.process
-        log_directory = process.ports.log_directory()
+        log_directory = self._log_directory = process.ports.log_directory()
         member = process.member
         require_own_log(
             log_directory,
@@ -254,7 +255,7 @@ class MetaNode:
             ),
         )
         with self._advising(lmdb.Error, *UNREADABLE):
-            # Never closed, so every start checks it, and a damaged replica does not rejoin.
+            # Only ever released, so every start checks it, and a damaged replica stays out.
             self.store = process.ports.state_store()
             self.mirror = MetaMirror(
                 process,
@@ -385,6 +386,21 @@ class MetaNode:
         """Transfer the leaderships of all processes of this node before a planned stop."""
         self._shard_processes.stop()
         await self.root_server.hand_over()
+
+    def release(self) -> None:
+        """Close the log and the state, and only then unlock them. The event loop must have ended.
+
+        The exit would not do that while a thread of the mirror waits for a hung data disk.
+        """
+        try:
+            self.host.writer.stop()
+            self.log.close()  # takes the tail back from the native engine
+            if isinstance(self.store, LmdbStore):
+                self.store.close(needs_check=True)
+            if isinstance(self._log_directory, RealDirectory):
+                self._log_directory.close()
+        except (CfsError, OSError, lmdb.Error) as error:
+            LOG.warning("log_not_unlocked", error=str(error))
 
     def _start_node_services(self, nursery: trio.Nursery) -> None:
         """Start the services that only the main process of a node runs."""

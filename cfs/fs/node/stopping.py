@@ -1,4 +1,4 @@
-"""Delays a node's shutdown until local mounts have flushed their dirty data.
+"""The shutdown of a node: it waits for local mounts to flush dirty data, but not for a hung disk.
 
 A shutdown signals all processes at once, and kills the survivors about 90 s later. If nodes and
 mounts share a machine and no service manager stops the mounts first, a mount would lose its cluster
@@ -14,7 +14,9 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
+from collections.abc import Sequence
 from pathlib import Path
+from typing import NoReturn
 
 import trio
 
@@ -51,6 +53,24 @@ async def wait_for_mounts(directory: Path) -> None:
             await trio.sleep(_POLL_S)
     if waiting.cancelled_caught:
         LOG.error("stopped_before_mounts", patience_s=FLUSH_TIMEOUT_S)
+
+
+def exit_without(directory: Path, disks: Sequence[str]) -> NoReturn:
+    """End a storage node that has closed all its disks, except some that do not answer.
+
+    A thread that waits for such a disk outlives the process, and keeps all its descriptors open.
+    That is right for the disk's lock. The sockets are closed, so that no peer waits for a reply.
+    """
+    reason = f"no answer from {', '.join(disks)}, which stays locked until it answers"
+    LOG.critical("process_failed", role="storage", error=reason)
+    processes.leave(directory, reason)
+    with contextlib.suppress(OSError):
+        null = os.open(os.devnull, os.O_RDONLY)
+        for entry in list(Path("/proc/self/fd").iterdir()):
+            with contextlib.suppress(OSError):
+                if str(entry.readlink()).startswith("socket:"):
+                    os.dup2(null, int(entry.name))  # no other thread may get that number
+    os._exit(processes.ProcessError.exit_code)
 
 
 def _mounts(directory: Path) -> list[Daemon]:

@@ -13,15 +13,15 @@ The callers of `read` and `call` fail too, and leave their threads behind.
 from __future__ import annotations
 
 import math
-from collections import deque
-from collections.abc import Awaitable, Callable, Iterator
+from collections import OrderedDict, deque
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import TypeVar, TypeVarTuple
 
 import trio
 
 from cfs.core.errors import Unavailable
-from cfs.fs.disk.latency import Latency
+from cfs.fs.disk.latency import HUNG_S, Latency
 from cfs.fs.store.elevator import Elevator
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.jobs import Delete, Put
@@ -46,6 +46,8 @@ IDLE_TICK_S = 1.0
 """That interval in an idle node, which makes up for it by reporting a change at once."""
 PROBE_S = 1.0
 """How long a disk with a recent slow sync may be idle before it is timed with a probe."""
+UNDELETED_MAX = 1 << 18
+"""The deleted segments that a fenced disk remembers: 1 TiB of them, in about 30 MiB of memory."""
 
 _T = TypeVar("_T")
 _Args = TypeVarTuple("_Args")
@@ -92,6 +94,10 @@ class Committer:
         """The ends of the running searches that include this disk; see `locator`."""
         self.writes = Histogram()
         """The latency histogram of group commits."""
+        self.ended = trio.Event()
+        """Set when `serve` has ended, and with it all calls that change the disk."""
+        self.undeleted: OrderedDict[bytes, None] = OrderedDict()
+        """The latest segments that the cluster has deleted while this disk was fenced."""
 
     async def submit(self, job: Put | Delete) -> None:
         """Queue a fragment write or deletion; wait until it is durable, or raise its error.
@@ -130,6 +136,12 @@ class Committer:
         self._nursery.start_soon(task)
         return True
 
+    def note_undeleted(self, segments: Iterable[bytes]) -> None:
+        """Remember deletions that a fenced disk cannot carry out, for its drain."""
+        self.undeleted.update(dict.fromkeys(filter(self.disk.may_hold, segments)))
+        while len(self.undeleted) > UNDELETED_MAX:
+            self.undeleted.popitem(last=False)
+
     def client_peak(self) -> int:
         """Return the peak bytes of client writes queued for this disk since the last call."""
         peak, self._client_peak = self._client_peak, self._client_bytes
@@ -137,19 +149,30 @@ class Committer:
 
     async def serve(self) -> None:
         """Run the commits and checkpoints until cancelled or stopped."""
-        with self._scope:
-            async with open_tasks() as nursery:
-                self._nursery = nursery
-                nursery.start_soon(self.run)
-                nursery.start_soon(keep_running, self._flush_dedupe)
-                nursery.start_soon(keep_running, self.run_checkpoints)
-                nursery.start_soon(keep_running, self._measure)
-                nursery.start_soon(self._watch)
+        try:
+            with self._scope:
+                async with open_tasks() as nursery:
+                    self._nursery = nursery
+                    nursery.start_soon(self.run)
+                    nursery.start_soon(keep_running, self._flush_dedupe)
+                    nursery.start_soon(keep_running, self.run_checkpoints)
+                    nursery.start_soon(keep_running, self._measure)
+                    nursery.start_soon(self._watch)
+        finally:
+            self.ended.set()
 
     def stop(self) -> None:
         """Refuse further jobs at once, and end `serve`."""
         self._closed = True
         self._scope.cancel()
+
+    async def await_end(self) -> None:
+        """Wait after `stop` until `serve` has ended, or else the disk counts as hung."""
+        with trio.move_on_after(0 if self.is_hung else HUNG_S):
+            await self.ended.wait()
+        self.is_hung = not self.ended.is_set()
+        if self.is_hung:
+            self._fail_waiting()
 
     async def run(self) -> None:
         """Commit queued fragment puts and deletes until cancelled, then fail the remaining ones."""
@@ -239,12 +262,15 @@ class Committer:
             self.is_hung = not self.is_hung
             LOG.warning("disk_hung" if self.is_hung else "disk_answers_again", disk=self.disk.name)
             if self.is_hung:
-                self._fail_queued(self._hung_error())
-                for done in self._calls:
-                    done.set()
-                for job, done in self._running:
-                    job.error = self._hung_error()
-                    done.set()
+                self._fail_waiting()
+
+    def _fail_waiting(self) -> None:
+        self._fail_queued(self._hung_error())
+        for done in self._calls:
+            done.set()
+        for job, done in self._running:
+            job.error = self._hung_error()
+            done.set()
 
     async def _in_thread(
         self, function: Callable[[*_Args], _T], args: tuple[*_Args], *, is_timed: bool

@@ -12,7 +12,9 @@ A fragment is always on at least one disk, so a crash needs no recovery, and no 
 and the `balancer` use the same moves.
 
 A fenced disk, such as a read-only one, can delete nothing. It is removed after one whole pass has
-read a copy of each fragment back, provided that no other disk has failed during that pass.
+read a copy of each fragment back, provided that no other disk has failed during that pass. A
+fragment that can be neither read nor rebuilt needs no copy if the cluster has deleted its segment.
+After a restart, the node learns that again when the collector deletes the fragment as an orphan.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from msgspec.structs import replace
 
 from cfs.core.api.disks import DrainDisk, DrainedDisk
 from cfs.core.api.methods import STORE_DRAIN_DISK
-from cfs.core.errors import CfsError, NoSpace, Refused, Unavailable
+from cfs.core.errors import CfsError, Corrupt, NoSpace, NotFound, Refused, Unavailable
 from cfs.core.ids import SegmentId
 from cfs.core.place import stacking
 from cfs.fs.store import duplicates
@@ -188,6 +190,8 @@ class Drainer:
             try:
                 await self._copy(source, move)
             except CfsError as error:
+                if isinstance(error, Corrupt | NotFound) and move.segment in source.undeleted:
+                    return
                 if await source.read(source.disk.find, *move[:2]):  # or else it was deleted
                     name = f"fragment {move.segment.hex()}.{move.number}"
                     kind = NoSpace if isinstance(error, NoSpace) else Unavailable
@@ -204,9 +208,7 @@ class Drainer:
         if await self._has_copy(source, segment, index, entry):
             return
         async with source.elevator.turn(entry):
-            payload = entry.stub or await good_bytes(
-                source.disk, segment, index, entry, peers=self._peers, threads=source.threads
-            )
+            payload = entry.stub or await good_bytes(source, segment, index, entry, self._peers)
         put = Put(
             segment=SegmentId(segment),
             index=index,

@@ -8,16 +8,25 @@ With `storage.index_dir`, the last of these is `<index_dir>/<disk id>.db`. The f
 stays on its disk: one SSD must not take the data of a whole machine with it.
 
 While `data.mdb` exists it is the fragment index, and `fragments.db` at most an unfinished copy.
-Its removal is the moment of conversion. All calls block.
+Its removal is the moment of conversion. All calls block, except `detach`.
+
+The files are reached by their paths, where the replacement of a hung disk may have been mounted.
+After `detach`, a thread that wakes up on the old disk can no longer change anything there.
 """
 
 from __future__ import annotations
 
+import errno
+import functools
 import os
 import re
 import shutil
-from contextlib import suppress
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Concatenate, ParamSpec, TypeVar
+from weakref import WeakSet
 
 from cfs.core.errors import Refused, Unavailable
 from cfs.core.kv import Store
@@ -29,6 +38,64 @@ from cfs.fs.kv.sqlite_store import SqliteStore, files_of
 OWN_FILES = re.compile(r"(data|lock)\.mdb|in-use|examined|(fragments|dedupe)\.db(-wal|-journal)?")
 """The names of all files that the stores create. Other files in the directory are left alone."""
 _DEDUPE = "dedupe.db"
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+
+class _Paths:
+    """The permission to use the paths of one disk's files, and the stores that it has opened."""
+
+    def __init__(self) -> None:
+        self.stores: WeakSet[SqliteStore] = WeakSet()
+        self._lock = threading.RLock()
+        self._is_detached = False
+
+    @contextmanager
+    def using(self) -> Iterator[None]:
+        """Delay `detach` during the block. Raises OSError after it."""
+        with self._lock:
+            if self._is_detached:
+                raise OSError(errno.ESTALE, "the disk has been replaced")
+            yield
+
+    def detach(self) -> bool:
+        """End the permission without blocking; return False if a thread is using it."""
+        if not self._lock.acquire(blocking=False):
+            return False
+        self._is_detached = True
+        for store in self.stores:
+            store.leave_open()
+        self._lock.release()
+        return True
+
+
+class _SqliteIndex(SqliteStore):
+    """A store that is never closed once its disk has been detached."""
+
+    def __init__(
+        self, paths: _Paths, file: Path, *, hints: bool = False, read_only: bool = False
+    ) -> None:
+        super().__init__(file, hints=hints, read_only=read_only)
+        self._paths = paths
+        paths.stores.add(self)
+
+    def close(self) -> None:
+        """Close the store, unless its path is no longer its own; idempotent."""
+        with suppress(OSError), self._paths.using():
+            super().close()
+
+
+def _by_path(
+    method: Callable[Concatenate[IndexFiles, _P], _T],
+) -> Callable[Concatenate[IndexFiles, _P], _T]:
+    """Make a method delay `detach`, and raise OSError after it."""
+
+    @functools.wraps(method)
+    def guarded(files: IndexFiles, /, *args: _P.args, **options: _P.kwargs) -> _T:
+        with files._paths.using():  # noqa: SLF001 - the other half of this module
+            return method(files, *args, **options)
+
+    return guarded
 
 
 class IndexFiles:
@@ -42,6 +109,11 @@ class IndexFiles:
         self._directory = directory
         self._index_dir = index_dir
         self._lmdb, self._sqlite = directory / "data.mdb", directory / "fragments.db"
+        self._paths = _Paths()
+
+    def detach(self) -> bool:
+        """Stop using the paths. Returns False if LMDB or a running call still needs them."""
+        return not self.is_lmdb and self._paths.detach()
 
     def require_unused(self) -> None:
         """Raise Refused if the directory has contents. Those of a new disk are not CFS's."""
@@ -52,6 +124,7 @@ class IndexFiles:
                 "move it away, or choose an empty directory"
             )
 
+    @_by_path
     def open_fragments(self, fresh: bool) -> Store:  # noqa: FBT001 - the port has one argument
         """Open the fragment index, emptying it first if `fresh` is set."""
         if fresh:
@@ -61,22 +134,24 @@ class IndexFiles:
             self.remove_successor()
             return LmdbStore(self._directory)
         if is_read_only(self._directory):
-            return SqliteStore(self._sqlite, read_only=True)
+            return _SqliteIndex(self._paths, self._sqlite, read_only=True)
         make_directory(self._directory)
         self._sqlite.touch(mode=0o600)
         sync_directory(self._directory)
-        return SqliteStore(self._sqlite)
+        return _SqliteIndex(self._paths, self._sqlite)
 
+    @_by_path
     def create_successor(self) -> Store:
         """Create an empty store for the fragment index that is now in LMDB."""
         self.remove_successor()
-        return SqliteStore(self._sqlite)
+        return _SqliteIndex(self._paths, self._sqlite)
 
     def remove_successor(self) -> None:
         """Remove an unfinished copy of the fragment index."""
         assert self.is_lmdb
         _remove(self._sqlite)
 
+    @_by_path
     def remove_lmdb(self) -> None:
         """Durably make the complete successor the fragment index."""
         self.is_lmdb = False
@@ -84,6 +159,7 @@ class IndexFiles:
         remove_file(self._lmdb)
         self._remove_all_but(_DEDUPE, self._sqlite.name)
 
+    @_by_path
     def open_dedupe(self, disk_id: bytes, fresh: bool) -> Store:  # noqa: FBT001 - as above
         """Open the dedupe entries, first moving them to `index_dir` if that is new."""
         file = own = self._directory / _DEDUPE
@@ -96,7 +172,7 @@ class IndexFiles:
             _remove(own)
         if fresh:
             _remove(file)
-        return SqliteStore(file, hints=True)
+        return _SqliteIndex(self._paths, file, hints=True)
 
     def _remove_all_but(self, *prefixes: str) -> None:
         with suppress(FileNotFoundError):

@@ -8,6 +8,9 @@ index, holds up the others for at most `OPEN_S`: it counts as missing until it i
 
 An abandoned disk leaves the list only after its loss is recorded on an open disk
 (`Disk.note_loss`). The root leader sees that in the heartbeat and rebuilds the fragments.
+
+A disk is closed and unlocked only when no thread can write to it any more, and each on its own. So
+one that hangs stays locked, and keeps no other disk from the next process.
 """
 
 from __future__ import annotations
@@ -40,9 +43,10 @@ from cfs.fs.store.layout import DiskHandle, DiskPath
 from cfs.fs.store.sharing import Sharing
 from cfs.net.log import LOG
 from cfs.net.ports import Entropy, Threads, WallClock
-from cfs.net.tasks import run_all
 
 OPEN_S = 60.0
+CLOSE_S = 60.0
+"""How long a stopping node waits for a disk that is not known to hang."""
 _CURABLE = frozenset(
     {errno.EROFS, errno.EACCES, errno.EPERM, errno.ENOENT, errno.ENOTDIR, errno.EEXIST}
     | {errno.EISDIR, errno.ELOOP}
@@ -101,6 +105,10 @@ class DiskOpener:
         """The open disks that `open` has not returned, because it failed after opening them."""
         self._busy: dict[str, trio.Event] = {}
         """The paths that a thread is probing, opening or closing."""
+        self._in_use: dict[Disk, trio.Event] = {}
+        """For each served disk, the end of its committer."""
+        self._detached: list[Disk] = []
+        """The hung disks that have been replaced. They stay open and locked until the exit."""
         self.sharing = Sharing()
         self._listed: Sequence[OwnedDisk] | None = None
         """The list of disks as `open` has last read or written it; None before that."""
@@ -148,6 +156,10 @@ class DiskOpener:
             paths = [path for path in self._paths.values() if path.path not in self.removed]
             return await self._open_paths(paths, nursery)
 
+    def keep_open(self, disk: Disk, *, until: trio.Event) -> None:
+        """Delay the closing of a disk until its user has ended."""
+        self._in_use[disk] = until
+
     async def given_up(self) -> list[Disk]:
         """Return the open disks that the operator has replaced. Raises Corrupt, Newer, OSError."""
         listed = await self._threads.run(self._disk_list.read) if self._disk_list else None
@@ -156,14 +168,28 @@ class DiskOpener:
     async def abandon(self, disks: Collection[Disk], nursery: trio.Nursery) -> None:
         """Close disks that were `given_up`, so that the next `open` probes their paths again.
 
-        A path stays busy while its disk hangs, because closing an index removes files by name.
+        Closing an index removes files by name, which would now be those of the replacement. So a
+        disk that is still in use is detached instead. If it cannot be, its path stays busy.
         """
         async with self._changing:
             paths = [self._paths[p] for p, disk in self._disks.copy().items() if disk in disks]
             for disk in disks:
                 disk.fenced = True
             self.failed |= {path.path: f"disk {path.name} is being replaced" for path in paths}
+            paths = [path for path in paths if not self._detach(path.path)]
             await self._run_each(lambda path: self._close(path.path), paths, nursery, lambda: True)
+
+    def _detach(self, path: str) -> bool:
+        """Try to free the path of a disk whose threads are stuck, without closing the disk."""
+        files = self._handles[path].files
+        if not self._is_in_use(self._disks[path]) or (files and not files.detach()):
+            return False
+        self._detached.append(self._disks.pop(path))
+        del self._handles[path]
+        return True
+
+    def _is_in_use(self, disk: Disk) -> bool:
+        return disk in self._in_use and not self._in_use[disk].is_set()
 
     async def remove(self, disk_id: bytes) -> None:
         """Durably list an empty disk as removed, and close it. It may have been removed before.
@@ -207,17 +233,22 @@ class DiskOpener:
                 self._unclaimed.append(self._disks[path.path])
 
         idle = [path for path in paths if path.path not in {*probes, *self._busy}]
-        await self._run_each(
-            probe_path, idle, nursery, lambda: any(p.disk_id for p in probes.values())
-        )
-        is_judged = True
-        found = [probes.get(p.path) or DiskProbe(path=p.path, unusable=_slow(p)) for p in paths]
-        verdict = await self._threads.run(self._judge, found)
+        try:
+            await self._run_each(
+                probe_path, idle, nursery, lambda: any(p.disk_id for p in probes.values())
+            )
+            is_judged = True
+            found = [probes.get(p.path) or DiskProbe(path=p.path, unusable=_slow(p)) for p in paths]
+            verdict = await self._threads.run(self._judge, found)
+        except BaseException:
+            is_judged = True
+            for path in idle:
+                self._unlock(path, handles.get(path.path))
+            raise
         unopened = {path: text for path, text in self.failed.items() if path in handles}
         self.failed = unopened | verdict.refused
-        for path in paths:
-            if path.path in verdict.refused:
-                self._unlock(path, handles.pop(path.path, None))
+        for name in handles.keys() & verdict.refused.keys():
+            self._unlock(self._paths[name], handles.pop(name))
         permitted = [path for path in paths if path.path in handles]
         await self._run_each(open_disk, permitted, nursery, lambda: bool(self._disks))
         self.failed |= {path.path: _slow(path) for path in paths if path.path in self._busy}
@@ -313,15 +344,42 @@ class DiskOpener:
             else Refused(reason)
         )
 
-    async def close(self) -> None:
-        """Close the disks and unlock their directories."""
-        await run_all(self._close, list(self._disks))
+    async def close(self, hung: Collection[Disk], nursery: trio.Nursery) -> list[str]:
+        """Close and unlock all disks, and return the names of those that do not answer.
+
+        These are left to tasks in `nursery`. This waits `CLOSE_S` for them, unless they are `hung`.
+        """
+
+        async def close_path(path: str) -> None:
+            try:
+                with trio.CancelScope(shield=True):
+                    if path in self._busy:
+                        await self._busy[path].wait()
+                    if path in self._disks:
+                        await self._close(path)
+            finally:
+                ends[path].set()
+
+        disks = self._disks.copy()
+        ends = {path: trio.Event() for path in disks | self._busy}
+        for path in ends:
+            nursery.start_soon(close_path, path)
+        with trio.move_on_after(CLOSE_S):
+            for path, end in ends.items():
+                if disks.get(path) not in hung:
+                    await end.wait()
+        stuck = [self._paths[path].name for path, end in ends.items() if not end.is_set()]
+        return stuck + [disk.name for disk in self._detached if self._is_in_use(disk)]
 
     async def _close(self, path: str) -> None:
-        try:
-            await self._disk_threads().run(self._disks.pop(path).close)
-        finally:
-            self._unlock(self._paths[path], self._handles.pop(path))
+        disk, handle = self._disks.pop(path), self._handles.pop(path)
+        with trio.CancelScope(shield=True):
+            if disk in self._in_use:
+                await self._in_use.pop(disk).wait()
+            try:
+                await self._disk_threads().run(disk.close)
+            finally:
+                self._unlock(self._paths[path], handle)
 
     # --- blocking
 

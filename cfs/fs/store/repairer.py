@@ -15,11 +15,9 @@ from cfs.core.errors import CfsError, Corrupt, NotFound
 from cfs.core.ids import SegmentId
 from cfs.core.segment.record import checksum_blocks
 from cfs.fs.store.committer import Committer
-from cfs.fs.store.engine import Disk
 from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.jobs import Put
 from cfs.fs.store.peers import Peers
-from cfs.net.ports import Threads
 
 
 class FragmentRepairer:
@@ -44,7 +42,7 @@ class FragmentRepairer:
         if repair:
             try:
                 payload = entry.stub or await good_bytes(
-                    disk, segment, index, entry, peers=self._peers, threads=committer.threads
+                    committer, segment, index, entry, self._peers
                 )
                 await committer.submit(
                     Put(
@@ -79,14 +77,14 @@ class FragmentRepairer:
 
 
 async def good_bytes(
-    disk: Disk, segment: bytes, index: int, entry: FragmentEntry, *, peers: Peers, threads: Threads
+    at: Committer, segment: bytes, index: int, entry: FragmentEntry, peers: Peers
 ) -> bytes:
     """Read a fragment's payload, or rebuild it from other nodes. Raises CfsError."""
     try:
-        _, own = await threads.run(disk.read, segment, index, 0, entry.payload_length)
+        _, own = await at.read(at.disk.read, segment, index, 0, entry.payload_length)
         return bytes(own)
     except (Corrupt, NotFound):
-        if await threads.run(disk.find, segment, index) is None:
+        if await at.read(at.disk.find, segment, index) is None:
             raise
     profile = Profile(entry.data, entry.parity)
     try:

@@ -168,6 +168,8 @@ class StorageService:
         """A wait that precedes each commit; see `Committer`. Set it before `run`."""
         self.on_removed: Callable[[], None] = lambda: None
         """A callback for closing the files of a disk that was removed."""
+        self.on_stuck: Callable[[Sequence[str]], None] = lambda _names: None
+        """A callback for the disks that keep `run` from returning, once all others are closed."""
         self.just_read = SegmentQueue()
         """The segments that clients have read since tiering last saved the times of reads."""
         self.client_calls = 0
@@ -188,16 +190,20 @@ class StorageService:
         A missing or foreign disk is reported and polled while the others serve. Raises Refused if
         no disk belongs to this node, and Unavailable if none can be opened.
         """
-        try:
-            async with trio.open_nursery() as nursery:
+        async with trio.open_nursery() as nursery:
+            try:
                 await self._open_disks(nursery)
                 self._opener.require_one()
                 task_status.started()
                 await keep_running(self._poll_disks, nursery)
-        finally:
-            self._committers = []
-            with trio.CancelScope(shield=True):
-                await self._opener.close()
+            finally:
+                committers, self._committers = self._committers, []
+                for committer in committers:
+                    committer.stop()
+                hung = [committer.disk for committer in committers if committer.is_hung]
+                with trio.CancelScope(shield=True):
+                    if stuck := await self._opener.close(hung, nursery):
+                        self.on_stuck(stuck)
 
     def committers(self) -> list[Committer]:
         """Return the group commit queues of the disks that answer.
@@ -472,6 +478,9 @@ class StorageService:
             _check_segment(segment)
         # Fragments left on a fenced disk are garbage, and are collected if it returns.
         usable = [c for c in self.committers() if not c.disk.fenced]
+        for committer in self._committers:
+            if committer.disk.fenced:
+                committer.note_undeleted(request.segments)
         deletes = [Delete(segments=request.segments) for _ in usable]
         async with trio.open_nursery() as nursery:
             for committer, delete in zip(usable, deletes, strict=True):
@@ -535,7 +544,10 @@ class StorageService:
         with suppress(CfsError, OSError):  # the disks serve without the list
             disks = await self._opener.given_up()
         if disks:
-            await self._withdraw([c for c in self._committers if c.disk in disks])
+            committers = [c for c in self._committers if c.disk in disks]
+            await self._withdraw(committers)
+            for committer in committers:
+                await committer.await_end()
             await self._opener.abandon(disks, nursery)
             self.on_removed()
 
@@ -574,6 +586,7 @@ class StorageService:
         self._committers = sorted([*self._committers, *opened], key=lambda c: c.disk.disk_id)
         self._assign_devices()
         for committer in opened:
+            self._opener.keep_open(committer.disk, until=committer.ended)
             nursery.start_soon(committer.serve)
 
     def _has_served(self) -> bool:

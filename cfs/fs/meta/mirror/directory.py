@@ -2,14 +2,20 @@
 
 Unlike `cfs.fs.disk.port.Directory`, the directory is shared by the processes of a machine, and is
 reached by its path in every call. So the disk can be unmounted, and calls then fail.
+
+A write to a hung disk can outlast its process. Each write therefore locks its file, so that the
+next process of the node changes that file only after the write has ended.
 """
 
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import re
 import shutil
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
@@ -64,6 +70,32 @@ class MirrorDirectory(Protocol):
         ...
 
 
+class _LockedFile(RealFile):
+    """A file that is locked from its first change until it is closed."""
+
+    def write_at(self, offset: int, parts: Sequence[bytes | bytearray | memoryview]) -> None:
+        """Write buffers at `offset`."""
+        self._lock()
+        super().write_at(offset, parts)
+
+    def truncate(self, size: int) -> None:
+        """Set the file size."""
+        self._lock()
+        super().truncate(size)
+
+    def _lock(self) -> None:
+        try:
+            fcntl.flock(self.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise OSError(errno.EBUSY, "a write of an earlier process has not ended") from None
+
+    def close(self) -> None:
+        """Unlock and close the file; idempotent."""
+        with suppress(OSError), self._descriptor as descriptor:
+            fcntl.flock(descriptor, fcntl.LOCK_UN)  # a child would keep it until its exec
+        super().close()
+
+
 class RealMirrorDirectory:
     """Implements `MirrorDirectory`. The directory is created with its first file."""
 
@@ -86,9 +118,9 @@ class RealMirrorDirectory:
         if create:
             self._path.mkdir(mode=0o700, exist_ok=True)
             sync_directory(self.disk)
-            return RealFile(os.open(path, flags | os.O_RDWR | os.O_CREAT, 0o600))
+            return _LockedFile(os.open(path, flags | os.O_RDWR | os.O_CREAT, 0o600))
         try:
-            return RealFile(os.open(path, flags | os.O_RDWR))
+            return _LockedFile(os.open(path, flags | os.O_RDWR))
         except OSError as error:
             if error.errno not in (errno.EROFS, errno.EACCES, errno.EPERM):
                 raise

@@ -130,6 +130,7 @@ class DiskDrains:
         context.message = f"emptying {job.spec['disk']} of {node.name}"
         step, error = DrainedDisk(), ""
         checked: tuple[bytes, ...] = ()
+        began = context.done
         while not step.removed:
             if (store := self._store_of(node.node_id)) and store.usable_disks != checked:
                 await self._review(job, node, store)
@@ -150,6 +151,8 @@ class DiskDrains:
             context.total = context.done + step.left
             context.last_error = error = step.error or error
             if error and not step.after:
+                if disk_id not in checked:  # a failed disk keeps its data, and is read again
+                    context.done = began
                 raise Unavailable(f"some data cannot be moved yet: {error}")
             await context.pace(step.moved)
             await context.pace_node(node.node_id, step.moved)

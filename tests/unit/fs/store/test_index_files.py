@@ -1,8 +1,11 @@
 """Tests which files of a disk's index are opened, replaced and removed."""
 
 import errno
+import gc
+import os
 import shutil
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
@@ -109,3 +112,40 @@ def test_dedupe_entries_with_a_bad_sector_are_given_up(own, ssd, monkeypatch):
     put(IndexFiles(own).open_dedupe(DISK_ID, False), b"chunk")
     monkeypatch.setattr(shutil, "copyfile", copy_a_part)
     assert keys_of(IndexFiles(own, ssd).open_dedupe(DISK_ID, False)) == []
+
+
+def test_detached_files_leave_their_paths_alone(own):
+    files = IndexFiles(own)
+    files.allows_sqlite = True
+    stores = [files.open_fragments(False), files.open_dedupe(DISK_ID, False)]
+    names = sorted(own.iterdir())
+    inodes = [os.open(name, os.O_PATH) for name in names]
+    assert files.detach()
+    for call in (
+        lambda: files.open_fragments(True),
+        lambda: files.open_dedupe(DISK_ID, True),
+        files.create_successor,
+        files.remove_lmdb,
+    ):
+        with pytest.raises(OSError, match="has been replaced"):
+            call()
+    while stores:
+        stores.pop().close()
+    gc.collect()
+    links = [os.fstat(inode).st_nlink for inode in inodes]
+    for inode in inodes:
+        os.close(inode)
+    assert links == [1] * 4
+
+
+def test_files_are_not_detached_from_lmdb_or_from_a_running_call(own, monkeypatch):
+    files, results = IndexFiles(own), []
+    with closing(files.open_fragments(False)):
+        assert not files.detach()
+    files = IndexFiles(own)
+    with ThreadPoolExecutor() as pool:
+        detach = lambda _: results.append(pool.submit(files.detach).result())  # noqa: E731
+        monkeypatch.setattr("cfs.fs.store.index_files._remove", detach)
+        files.open_dedupe(DISK_ID, True).close()
+        assert (results, pool.submit(files.detach).result()) == ([False], True)
+        assert pool.submit(files.detach).result() == files.detach()

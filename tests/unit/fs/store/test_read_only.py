@@ -5,11 +5,17 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
+import trio
 
-from cfs.core.errors import Refused, Unavailable
-from cfs.fs.store import recovery
+from cfs.core.api.disks import DrainedDisk
+from cfs.core.api.store import DeleteSegments
+from cfs.core.errors import NotFound, Refused, Unavailable
+from cfs.fs.root.storage.disk_drain import DiskDrains
+from cfs.fs.store import committer, recovery
 from cfs.fs.store.jobs import Delete
 from tests.system.namespaces import UNSHARE_MOUNTS
 
@@ -132,3 +138,46 @@ def test_a_failed_disk_without_an_index_does_not_pass_for_an_empty_one():
                 await node.step()
 
     run(main)
+
+
+@pytest.mark.parametrize("deleted", ["before", "during", "not at all", "too long ago"])
+def test_an_unreadable_fragment_holds_up_the_drain_unless_it_was_deleted(monkeypatch, deleted):
+    monkeypatch.setattr(committer, "UNDELETED_MAX", 1)
+
+    async def not_found(*_):
+        raise NotFound("0 of the 2 fragments needed are good")
+
+    async def main():
+        rigs = [Rig(), Rig()]
+        async with in_memory(World(), rigs) as node:
+            await node.fill()
+            node.source.disk.fenced = True
+            node.peers.rebuild, node.peers.forget_entries = not_found, AsyncMock()
+            (bad, _, entry), (other, _, _), *_ = node.held()
+            rigs[0].directory.flip(LOG_FILE, entry.payload_at)
+            if deleted == "during":
+                assert not any([(await node.step()).removed for _ in NUMBERS])
+            segments = {"not at all": (other,), "too long ago": (bad, other)}.get(deleted, (bad,))
+            await node.call("delete", DeleteSegments(segments=segments, round_number=1))
+            if other in segments:
+                assert not any([(await node.step()).removed for _ in NUMBERS])
+            else:
+                await node.drain()
+                await node.assert_whole([n for n in NUMBERS if segment_of(n) != bad])
+
+    run(main)
+
+
+@pytest.mark.parametrize(("usable", "done"), [((), 0), ((b"d",), 7)])
+def test_a_pass_that_has_to_be_repeated_is_no_progress(usable, done):
+    async def step(_node, _request):
+        return DrainedDisk(moved=7, error="unreadable")
+
+    drains = DiskDrains(Mock(), lambda _node: Mock(usable_disks=usable), Mock())
+    drains._node, drains._call, drains._review = Mock(), step, AsyncMock()
+    context = Mock(done=0, rate=0)
+    context.advance = lambda count: setattr(context, "done", context.done + count)
+    job = SimpleNamespace(spec={"node": "s1", "disk": "/d", "disk_id": b"d".hex()})
+    with pytest.raises(Unavailable, match="cannot be moved yet"):
+        trio.run(drains._run, job, context)
+    assert context.done == done
