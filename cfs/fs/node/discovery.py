@@ -11,8 +11,9 @@ The first of these sources that applies is used:
 
 Each location is an identity directory, or contains some, as `/var/lib/cfs` contains `admin` and
 `meta`. `--verbose` prints the choice and the reason. If nothing is found, the error lists every
-location searched. Unreadable directories are skipped. So are the clusters whose ids are in
-`CFS_EXCLUDE_CLUSTERS`, which only 1. and 2. can select.
+location searched. Unreadable directories are skipped, and the mounts of CFS inside a location,
+which may hang. So are the clusters whose ids are in `CFS_EXCLUDE_CLUSTERS`, which only 1. and 2.
+can select.
 """
 
 from __future__ import annotations
@@ -105,7 +106,7 @@ def find(roles: tuple[str, ...], given: tuple[Path, ...] = ()) -> tuple[Path, st
 def identities(place: Path) -> list[Identity]:
     """List the credentials in a directory, its subdirectories and their `admin` directories."""
     candidates = []
-    for directory in (place, *_below(place, "*"), *_below(place, "*/admin")):
+    for directory in (place, *_below(place)):
         with contextlib.suppress(CfsError, OSError):
             candidates.append(Identity(directory, NodeDirectory(directory).membership()))
     return candidates
@@ -236,11 +237,23 @@ def select(candidates: list[Identity], roles: tuple[str, ...], place: Path) -> P
     return None
 
 
-def _below(place: Path, pattern: str) -> list[Path]:
-    try:
-        return sorted(p.parent for p in place.glob(f"{pattern}/{FILE_NAME}"))
-    except OSError:
-        return []
+def _below(place: Path) -> list[Path]:
+    """List the configured subdirectories and their `admin` directories, entering no CFS mount."""
+    real, points, children = place, set[Path](), list[Path]()
+    with contextlib.suppress(OSError):
+        real, children = Path(os.path.realpath(place)), sorted(place.iterdir())
+        points = {mount.point for mount, is_ours in _mounts() if is_ours} - {real, *real.parents}
+
+    def is_safe(path: Path) -> bool:
+        at = real / path.relative_to(place)
+        if at not in points:
+            with contextlib.suppress(OSError):
+                at = Path(os.path.normpath(at.parent / at.readlink()))
+        return points.isdisjoint((at, *at.parents))
+
+    children = list(filter(is_safe, children))
+    admins = filter(is_safe, (child / "admin" for child in children))
+    return [path for path in (*children, *admins) if os.access(path / FILE_NAME, os.F_OK)]
 
 
 def _records_directory() -> Path:

@@ -125,6 +125,25 @@ def test_a_mount_selects_its_own_cluster_without_fallback(
     assert resolve() == beside
 
 
+def test_the_search_enters_no_mount_of_cfs_because_it_may_hang(identities, tmp_path, monkeypatch):
+    place, table = tmp_path / "s", tmp_path / "mountinfo"
+    kinds = {"disk": "ext4", "frozen": "fuse.cfs", "other/admin": "fuse.cfs"}
+    for name in (*kinds, "frozen/admin", "frozen/inner", "plain/admin"):
+        identities.make(place / name, "admin")
+    (place / "link").symlink_to("frozen/inner")
+    (place / "harmless").symlink_to("disk")
+    table.write_text(
+        "".join(f"2 1 0:50 / {place / name} rw - {kind} x rw\n" for name, kind in kinds.items())
+    )
+    monkeypatch.setattr(discovery, "MOUNTS", table)
+
+    def found(at):
+        return [str(one.directory.relative_to(at)) for one in discovery.identities(at)]
+
+    assert found(place) == ["disk", "harmless", "plain/admin"]
+    assert found(place / "frozen") == [".", "admin", "inner"]
+
+
 def test_a_command_with_the_on_option_needs_no_identity(identities, resolve):
     assert resolve("--on", "/a/mount") == location.ADMIN
 
