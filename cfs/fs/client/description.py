@@ -10,6 +10,7 @@ A file that a silent client was changing would delay a whole listing for the gra
 from __future__ import annotations
 
 import errno
+import stat
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from typing import NamedTuple
@@ -18,8 +19,8 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api.layout import Layouts, LayoutsReply
-from cfs.core.api.meta import Attr
-from cfs.core.api.methods import META_LAYOUTS
+from cfs.core.api.meta import Attr, GetAttr, Lookup
+from cfs.core.api.methods import META_GETATTR, META_LAYOUTS, META_LOOKUP
 from cfs.core.errors import suppress_errno
 from cfs.core.ids import Ino, shard_of
 from cfs.fs.client.files import Files
@@ -98,6 +99,26 @@ async def unless_silent(
             await run_all(work_on, wanted, at_once=CONCURRENCY)
             nursery.cancel_scope.cancel()
     return {ino: one for ino, one in silent.items() if ino in left}
+
+
+async def stored_non_directory(files: Files, parent: int, name: bytes) -> Attr | None:
+    """Return the stored attributes of a directory entry, without waiting for its writer.
+
+    The caller must have read the parent's attributes, so that its entries are all stored.
+    Returns None for a directory, and if the entry is missing or the shard cannot tell.
+    """
+    if parent >= SNAPSHOT_BIT or _has_local_changes(files, parent):
+        return None
+    session, deadline = files.client.session, files.client.deadline()
+    with suppress_errno(errno.ENOENT):
+        shard = shard_of(Ino(parent))
+        lookup = Lookup(shard=shard, session=session.id, parent=parent, name=name, committed=True)
+        entry = (await session.read(shard, META_LOOKUP, lookup, deadline=deadline)).entry
+        if entry is not None and not stat.S_ISDIR(entry.kind):
+            shard = shard_of(Ino(entry.ino))
+            request = GetAttr(shard=shard, session=session.id, ino=entry.ino, committed=True)
+            return (await session.read(shard, META_GETATTR, request, deadline=deadline)).attr
+    return None
 
 
 def _cached(files: Files, ino: int, name: bytes) -> FileDescription | None:

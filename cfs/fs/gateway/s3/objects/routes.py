@@ -15,10 +15,13 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple, Self, TypeVar
 
+import trio
+
 from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError, suppress_errno
 from cfs.core.meta import access, acl, protection
+from cfs.fs.client.description import SILENT_POLL_S, stored_non_directory
 from cfs.fs.client.files import Files
 from cfs.fs.client.inodes.xattr_names import acl_xattr
 from cfs.fs.client.names import RENAME_NOREPLACE
@@ -214,7 +217,7 @@ class Routes:
 
     async def _descend(self, bucket: Bucket, parent: int, part: bytes) -> tuple[bytes, Attr | None]:
         """Take a `step`, but to the directory on the trail for as long as that exists."""
-        name, attr = await self.step(parent, part, bucket.principal)
+        name, attr = await self.step(parent, part, bucket.principal, descends=True)
         known = bucket.trail.found.get((parent, part)) if bucket.trail else None
         if known is not None and (attr is None or attr.ino != known[1]):
             with suppress_errno(errno.ENOENT):
@@ -229,18 +232,27 @@ class Routes:
             await folders.mark_kept(self.files, route.guard)
 
     async def step(
-        self, parent: int, part: bytes, principal: Principal
+        self, parent: int, part: bytes, principal: Principal, *, descends: bool = False
     ) -> tuple[bytes, Attr | None]:
         """Look up one S3 object key component.
 
-        Return its file name and, if it exists, its attributes.
+        Return its file name and, if it exists, its attributes. With `descends`, only those of a
+        directory need to be current.
         """
-        attr = await self.child(parent, part, principal) if keys.is_part(part) else None
+        child = self._child_on_path if descends else self.child
+        attr = await child(parent, part, principal) if keys.is_part(part) else None
         if attr is None and (name := keys.name_of(part)) != part and keys.is_part(name):
-            attr = await self.child(parent, name, principal)
+            attr = await child(parent, name, principal)
             if attr is not None:
                 return name, attr
         return part, attr
+
+    async def _child_on_path(self, parent: int, name: bytes, principal: Principal) -> Attr | None:
+        """Do as `child`, but do not wait for the writer of a file, which only ends the path."""
+        with trio.move_on_after(SILENT_POLL_S):
+            return await self.child(parent, name, principal)
+        file = await stored_non_directory(self.files, parent, name)
+        return file or await self.child(parent, name, principal)
 
     async def child(self, parent: int, name: bytes, principal: Principal = GATEWAY) -> Attr | None:
         """Look up a directory entry; return None if it does not exist."""

@@ -10,6 +10,7 @@ import trio
 from cfs.core.api.locking import LOCK_GRACE_S
 from cfs.fs.client import description
 from cfs.fs.client.description import describe
+from cfs.fs.gateway.s3.objects.routes import GATEWAY, Bucket, Routes
 from tests.unit.fs.client.world import World, run
 
 
@@ -34,8 +35,32 @@ def test_a_listing_shows_the_stored_state_of_a_dead_writers_file_and_folder(serv
         page = listed(Bucket=bucket, Delimiter="/")
         assert {one["Key"]: one["Size"] for one in page[field]} == {"log": 6, "other": 6}
         assert [one["Prefix"] for one in page["CommonPrefixes"]] == ["busy/", "idle/"]
+    for prefix in "log/", "log/below/":
+        assert not s3.list_objects_v2(Bucket=bucket, Prefix=prefix)["KeyCount"]
+        with pytest.raises(s3.exceptions.NoSuchKey):
+            s3.get_object(Bucket=bucket, Key=prefix)
     served.world.cut.clear()
     assert s3.get_object(Bucket=bucket, Key="log")["Body"].read() == b"stored and more"
+
+
+@pytest.mark.parametrize("name", ["log", "busy"])
+def test_a_path_waits_for_a_silent_clients_directory_but_not_for_its_file(name: str) -> None:
+    async def scenario(world: World) -> None:
+        writer, reader = await world.client("a", flush_age_s=1000.0), await world.client("b")
+        log = await writer.write_file("/log", b"old", sync=True)
+        busy = await writer.mkdir(1, b"busy", 0o755)
+        await reader.getattr(1)
+        await writer.write(await writer.open(log.ino, os.O_WRONLY), 3, b"new")
+        for child in b"a", b"b", b"c":
+            await writer.mkdir(busy.ino, child, 0o755)
+        assert writer.client.delegations.is_delegated(busy.ino)
+        world.cut.add("a")
+        began = trio.current_time()
+        route = await Routes(reader).route(Bucket("b", 1, GATEWAY), f"{name}/".encode())
+        has_waited = trio.current_time() - began > LOCK_GRACE_S - 1
+        assert route.is_complete == has_waited == (name == "busy")
+
+    run(scenario, seeds=1)
 
 
 @pytest.mark.parametrize("case", ["slow", "dead", "dead, but not prompt"])
