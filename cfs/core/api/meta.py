@@ -603,6 +603,8 @@ class Layout(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     length: int
     lease: int = 0
     snapshot: int = 0
+    committed: bool = False
+    """As in `Lookup`; an older leader ignores it."""
 
 
 class LayoutReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

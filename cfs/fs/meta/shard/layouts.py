@@ -19,8 +19,11 @@ LAYOUTS_MAX = 256
 
 def layout(leader: ShardLeader, session: Session | None, request: meta.Layout) -> meta.LayoutReply:
     """Read extents of one file. Raises ENOENT, MustWaitError."""
-    leader.check_pinnable(request.ino, request.lease)
-    leader.check_readable(request.session, (request.ino,))
+    if request.committed:
+        session = None
+    else:
+        leader.check_pinnable(request.ino, request.lease)
+        leader.check_readable(request.session, (request.ino,))
     attr = read.attr(leader.group.state, request.ino)
     extents, end = read.layout(
         leader.group.state,

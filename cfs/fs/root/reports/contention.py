@@ -13,8 +13,8 @@ import trio
 
 from cfs.core.api import admin, insight
 from cfs.core.api.methods import META_CONTENDED, META_HOLDERS
-from cfs.core.errors import CfsError
-from cfs.core.ids import Ino, ShardId, group_of, shard_of
+from cfs.core.errors import CfsError, NotFound
+from cfs.core.ids import ROOT_INO, Ino, ShardId, group_of, shard_of
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime.paths import Paths
 from cfs.fs.root.runtime.sweep import Shards
@@ -42,6 +42,16 @@ class ContentionReports:
     async def of_path(self, path: str) -> admin.SharedFile:
         """Report on the inode at a path. Raises NotFound."""
         return await self.of_inode(await self._paths.resolve(path), path)
+
+    async def waits_above(self, path: str) -> tuple[str, ...]:
+        """Return why the lookups in the directories on a path would wait."""
+        ino, above, waits = int(ROOT_INO), "", list[str]()
+        with suppress(NotFound):  # the rest of the path is not committed
+            for name in filter(None, path.split("/")):
+                directory = await self.of_inode(ino, above or "/")
+                waits += (f"in {directory.path}, {wait}" for wait in directory.waits)
+                ino, above = await self._paths.resolve(name, top=ino), f"{above}/{name}"
+        return tuple(waits)
 
     async def of_inode(self, ino: int, path: str) -> admin.SharedFile:
         """Report on an inode whose path is known."""

@@ -71,10 +71,13 @@ class Explainer:
         self._shards = shards
         self._paths = paths
 
-    async def explain(self, ino: int, snapshot: int = 0) -> Explained:
-        """Report where a live or snapshot file's data and metadata are stored (`cfs explain`)."""
+    async def explain(self, ino: int, snapshot: int = 0, *, committed: bool = False) -> Explained:
+        """Report where a live or snapshot file's data and metadata are stored (`cfs explain`).
+
+        With `committed`, no lease is recalled, so the changes of its holder are missing.
+        """
         shard = shard_of(Ino(ino))
-        attr = await self._paths.attributes(ino, snapshot)
+        attr = await self._paths.attributes(ino, snapshot, committed=committed)
         group = next(g for g in self._view.map.groups if g.group == group_of(shard))
         has_class = attr.storage_class or self._view.map.classes
         report = Explained(
@@ -90,11 +93,15 @@ class Explainer:
             waits=(),
             storage_class=classes.shown(attr.storage_class) if has_class else None,
         )
-        return await self._contents(report, snapshot) if stat.S_ISREG(attr.mode) else report
+        if not stat.S_ISREG(attr.mode):
+            return report
+        return await self._contents(report, snapshot, committed=committed)
 
-    async def _contents(self, report: Explained, snapshot: int) -> Explained:
+    async def _contents(self, report: Explained, snapshot: int, *, committed: bool) -> Explained:
         """Add the data locations of a regular file to a report."""
-        segments, kinds = await self._segments(report.ino, report.size, snapshot)
+        segments, kinds = await self._segments(
+            report.ino, report.size, snapshot, committed=committed
+        )
         known = self._census.shortfalls()
         lost = known.lost | known.accepted
         ordered = sorted(segments, key=lambda s: (s not in lost, s not in known.damaged))
@@ -116,7 +123,7 @@ class Explainer:
         )
 
     async def _segments(
-        self, ino: int, size: int, snapshot: int
+        self, ino: int, size: int, snapshot: int, *, committed: bool
     ) -> tuple[dict[bytes, _Segment], Counter[meta.ExtentKind]]:
         shard = shard_of(Ino(ino))
         segments: dict[bytes, _Segment] = {}
@@ -124,7 +131,13 @@ class Explainer:
         at = 0
         while at < size:
             request = meta.Layout(
-                shard=shard, session=0, ino=ino, offset=at, length=LAYOUT_BYTES, snapshot=snapshot
+                shard=shard,
+                session=0,
+                ino=ino,
+                offset=at,
+                length=LAYOUT_BYTES,
+                snapshot=snapshot,
+                committed=committed,
             )
             reply = await self._shards.call(
                 group_of(shard), META_LAYOUT, request, timeout_s=CALL_TIMEOUT_S

@@ -10,7 +10,7 @@ import msgspec
 from cfs.core.api import admin
 from cfs.core.api.quota import GROUP
 from cfs.core.api.root import NodeStatus
-from cfs.core.errors import CfsError, NotFound
+from cfs.core.errors import CfsError, DeadlineExceeded, NotFound
 from cfs.core.meta import quota
 from cfs.core.meta.entries import SNAPSHOTS
 from cfs.core.root import events, findings
@@ -141,10 +141,12 @@ class Insight:
         if not separator:
             return await self._explain_live(request.path)
         name, _, inside = after.partition("/")
-        top = await self._paths.resolve(before)
-        for snapshot in ready(
-            self._replica.state, volume=(await self._paths.attributes(top)).volume
-        ):
+        try:
+            top = await self._paths.resolve(before)
+        except DeadlineExceeded:
+            top = (await self._held_up(before)).ino
+        volume = (await self._paths.attributes(top, committed=True)).volume
+        for snapshot in ready(self._replica.state, volume=volume):
             if snapshot.name == name:
                 epoch = snapshot.epoch
                 ino = await self._paths.resolve(inside, top=top, snapshot=epoch)
@@ -156,10 +158,15 @@ class Insight:
         shared = None
         with suppress(CfsError):  # a client may not have committed the path yet
             shared = await self._contention.of_path(path)
-        ino = await self._paths.resolve(path)
-        if shared is None or shared.ino != ino:
-            shared = await self._contention.of_inode(ino, path)
-        report = await self._explainer.explain(ino)
+        try:
+            ino = await self._paths.resolve(path)
+            if shared is None or shared.ino != ino:
+                shared = await self._contention.of_inode(ino, path)
+            report = await self._explainer.explain(ino)
+        except DeadlineExceeded:
+            shared = await self._held_up(path)
+            ino = shared.ino
+            report = await self._explainer.explain(ino, committed=True)
         after = await self._contention.of_inode(ino, path)
         return msgspec.structs.replace(
             report,
@@ -169,6 +176,23 @@ class Insight:
             handovers=shared.handovers,
             silent_sessions=await self._kept_beside(ino),
         )
+
+    async def _held_up(self, path: str) -> admin.SharedFile:
+        """Report on the committed inode at a path whose lookup timed out, with all its waits.
+
+        Raises DeadlineExceeded if a shard is at fault, or if only a client may have the path.
+        """
+        above = await self._contention.waits_above(path)
+        try:
+            shared = await self._contention.of_path(path)
+        except NotFound as error:
+            if not above:
+                raise
+            raise DeadlineExceeded(
+                f"{path} is not stored, but a client that does not answer may have created it: "
+                f"{'; '.join(above)}; see cfs admin sessions"
+            ) from error
+        return msgspec.structs.replace(shared, waits=(*above, *shared.waits))
 
     async def _kept_beside(self, ino: int) -> tuple[admin.SilentUsage, ...]:
         """Return the space that silent sessions keep in an inode's tree, volume or user quota."""

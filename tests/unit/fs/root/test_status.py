@@ -234,7 +234,7 @@ class World:
         ]
         return SimpleNamespace(extents=extents, end=GROUPS)
 
-    async def attributes(self, _ino: int, _snapshot: int) -> Any:
+    async def attributes(self, _ino: int, _snapshot: int, **_: bool) -> Any:
         return SimpleNamespace(
             mode=stat.S_IFREG, target=b"", size=GROUPS, allocated=0, nlink=1, storage_class=""
         )
