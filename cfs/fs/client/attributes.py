@@ -167,6 +167,7 @@ class Attributes:
             if held and file is not None:
                 lane = await client.session.data_lane(shard, deadline)
                 if op.size is not None:
+                    client.ownership.legacy.truncating(file)
                     attrs = await file.await_change(lane, lane.enqueue(op), client.deadline())
                     return self._apply_reply(attrs[0], op, file, token)
                 _, result = await lane.result(lane.enqueue(op), deadline=client.deadline())

@@ -245,7 +245,6 @@ class Ownership:
         more = tuple(ino for ino in more if not self._is_flushing_unleased(ino))
         if (file := inode.file) is not None:
             await _await_abandoned_changes(file, deadline)
-            self.legacy.count_abandoned(file)
         await self._wait_for_return(inode, deadline)
         leases, ino = self._leases, inode.ino
         with leases.acquiring(ino) as may_send:
@@ -316,7 +315,7 @@ class Ownership:
         is_repeated = file.inode.modes & Lease.WRITE  # then the file's state may be newer
         verdict = Verdict.STORE
         if file.suspect:
-            own_since = own_since or self.legacy.own_since(file, attr)
+            own_since = self.legacy.own_since(file, attr, own_since)
             verdict = file.judge(attr, own_since, knows_locks=self.locks.knows_losses(file.fate))
         if verdict is Verdict.WAIT:
             return

@@ -294,6 +294,8 @@ class Lane:
     ) -> None:
         self._backlog = backlog
         self._log = log
+        self._unlogged: PendingOp | None = None
+        """The last operation that was queued before the feature level allowed logging it."""
         self._programs = programs
         self._shard = shard
         self._session = session
@@ -341,12 +343,17 @@ class Lane:
             waiting.tenure = self._programs.tenure(program)
             if program is not None and program in self._programs.fenced:
                 waiting.error = self._programs.refusal(program)
-        if (inos or isinstance(op, meta.Commit)) and self._log.is_enabled:
+        needs_log = inos or isinstance(op, meta.Commit)
+        if needs_log and self._log.is_enabled:
             logged = LoggedOp(
                 self._shard, op, chained, waiting.program, inos or (op.ino,), versions
             )
             logged.locks = waiting.tenure.files
+            # A successor must not send an operation without those ahead of it.
+            logged.is_doubtful = self._unlogged is not None and not self._unlogged.over
             waiting.log_key = self._log.add(logged)
+        elif needs_log and self._log.is_too_early:
+            self._unlogged = waiting
         if chained:
             self.lock_sets.add(waiting.tenure.files)
         self._queue.append(waiting)

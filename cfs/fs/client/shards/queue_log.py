@@ -59,7 +59,12 @@ class QueueLog:
     @property
     def is_enabled(self) -> bool:
         """Whether a successor can follow, and is certain to understand the records."""
-        return self._log.is_started and self._level() >= levels.WRITE_GRACE
+        return self._log.is_started and not self.is_too_early
+
+    @property
+    def is_too_early(self) -> bool:
+        """Whether the cluster's feature level allows a successor that does not know the records."""
+        return self._level() < levels.WRITE_GRACE
 
     def add(self, logged: LoggedOp) -> int:
         """Record a new operation, and return its key."""

@@ -384,10 +384,9 @@ class Recalls:
             moved_at = max(entry.stored_at, entry.peer.trickled_at)
         inode = read.inode(self._group.state, ino)
         if has_grace and inode is not None and stat.S_ISREG(inode.mode):
-            if not self._revocations.are_uploads_reported():
-                return False
             failing_since = entry.failing_since.get(inode.storage_class, math.inf)
             moved_at = min(max(moved_at, entry.uploaded_at), failing_since)
+            moved_at = max(moved_at, self._revocations.uploads_reported_since())
         limit_s = max(RECALL_S_MAX, self._revocations.grace_s() if has_grace else 0.0)
         return trio.current_time() >= max(recall.began + self._stopped_s, moved_at) + limit_s
 

@@ -69,6 +69,7 @@ class Revocations:
         self._succeeded_at: dict[int, float] = {}
         """When this leader was first told that the process of an open session had ended."""
         self._contact_at = self._reachable_since = -math.inf
+        self._reported_since = -math.inf if level() >= levels.UPLOAD_REPORTS else math.inf
 
     def note_contact(self) -> None:
         """Note that a request has reached this leader."""
@@ -97,9 +98,11 @@ class Revocations:
         """Return how long a silent client keeps its locks and open files against other clients."""
         return self._lock_grace_s() if self._level() >= levels.STALLS else 0.0
 
-    def are_uploads_reported(self) -> bool:
-        """Return whether a leader can tell a slow upload from one that fails."""
-        return self._level() >= levels.UPLOAD_REPORTS
+    def uploads_reported_since(self) -> float:
+        """Return since when this leader can tell a slow upload from one that fails, or infinity."""
+        if self._reported_since == math.inf and self._level() >= levels.UPLOAD_REPORTS:
+            self._reported_since = trio.current_time()
+        return self._reported_since
 
     def is_dead(self, session: int, term_over_at: float) -> bool:
         """Return whether a client is presumed dead, and no longer trusts its leases.

@@ -150,6 +150,7 @@ class ShardLeader:
         self.table, self.latches = LeaseTable(), Latches()
         self.orphans: set[int] = set()
         """Unlinked inodes, to be deleted once no client session holds them open."""
+        self._level, self._resolve, self._belongs = level, resolve, belongs
         self._assemble_leases(expiry_clock, lock_grace_s, silent_session_s)
         buffered = BufferedChanges(group, self.table, self.recalls)
         self.freezer = Freezer(group, buffered, self.propose)
@@ -182,7 +183,6 @@ class ShardLeader:
         self.reserve_shares = ReserveShares()
         self._session_sweep = SessionSweep()
         self._clock, self._expiry_clock = clock, expiry_clock
-        self._level, self._resolve, self._belongs = level, resolve, belongs
         self._staggered = False
         self._nursery: trio.Nursery | None = None
         self._adopt()

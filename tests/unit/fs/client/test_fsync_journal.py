@@ -288,6 +288,28 @@ def test_a_journal_that_was_replayed_in_a_stall_is_no_conflict_for_later_data(ea
     with_log(test, level, flush_every_s=10.0)
 
 
+@pytest.mark.parametrize("last", ["answered", "unanswered"])
+@pytest.mark.parametrize("has_rival", [False, True])
+@pytest.mark.old_level
+def test_a_journal_that_was_replayed_before_an_upgrade_is_no_conflict_after_it(last, has_rival):
+    async def test(log):
+        log.loses_replies = last == "unanswered"
+        await stall_in_fsync(log)
+        await log.append(b"later")
+        assert await log.b.read_file("/work/log") == b"data" * 2
+        if has_rival:
+            log.written = b"from the rival"
+            await log.b.write_file("/work/log", log.written, sync=True)
+        log.world.raise_level()
+        log.world.cut.clear()
+        if has_rival:
+            with pytest.raises(FsError, match="discarded"):
+                await log.a.fsync(log.fh)
+            log.fh = await log.a.open(log.ino, os.O_RDWR)
+
+    with_log(test, levels.LAST_WRITERS - 1, flush_every_s=10.0)
+
+
 def test_later_data_does_not_rely_on_the_locks_of_a_replayed_journal():
     async def test(log):
         def noting(file, error):

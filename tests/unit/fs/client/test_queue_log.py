@@ -84,6 +84,27 @@ def test_a_lock_file_survives_and_keeps_a_waiting_rival_out(mounted, stage, has_
     mounted(scenario)
 
 
+@pytest.mark.old_level
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_no_operation_survives_without_one_from_before_the_upgrade(memory, is_stored):  # noqa: F811
+    async def scenario(world: World) -> None:
+        mount = Mount(world, memory)
+        a, b = await mount.start(), await world.client("b")
+        top = (await a.mkdir(1, b"top", 0o755)).ino
+        await a.write_file("/top/first", b"old", sync=True)
+        await a.mknod(top, b"earlier", 0o644)
+        if is_stored:
+            await a.sync()
+        world.raise_level()
+        await a.mknod(top, b"later", 0o644)
+        assert a.client.queue.length == 2 - is_stored
+        await mount.replace("kill")
+        await trio.sleep(5)
+        assert len(await b.list_directory("/top")) == 1 + 2 * is_stored
+
+    run(scenario, seeds=1, level=levels.WRITE_GRACE - 1)
+
+
 def test_operations_take_effect_once_although_successors_are_killed_too(mounted):
     async def scenario(world, mount, top, b):
         for number in range(150):

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import trio
 
+from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.api.locking import LOCK_GRACE_S
 from cfs.core.errors import FsError, Unavailable
@@ -114,6 +115,31 @@ def test_a_file_that_cannot_be_stored_is_taken_for_a_reader_and_stored_later() -
         assert await b.read_file("/work/result") == LARGE
 
     run(scenario, seeds=1)
+
+
+@pytest.mark.old_level
+@pytest.mark.parametrize("advances", [False, True])
+def test_an_upload_has_its_grace_period_from_the_upgrade_that_lets_it_report(
+    *, advances: bool
+) -> None:
+    async def scenario(world: World) -> None:
+        async def read() -> None:
+            sizes.append((await b.getattr(ino)).size)
+
+        a, ino, reachable = await stuck_upload(world)
+        a.client.upload_report = dict
+        b, sizes = await world.client("b", wait_s=1000.0), list[int]()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(read)
+            await trio.sleep(2 * LOCK_GRACE_S)
+            world.raise_level()
+            await trio.sleep(LOCK_GRACE_S / 2)  # the client has yet to see the new level
+            a.client.upload_report = lambda: {"": advances}
+            await trio.sleep(2 * LOCK_GRACE_S)
+            reachable.set()
+        assert sizes == [len(LARGE) * advances]
+
+    run(scenario, seeds=1, level=levels.UPLOAD_REPORTS - 1)
 
 
 @pytest.mark.parametrize("meanwhile", ["nothing", "rename", "chmod"])

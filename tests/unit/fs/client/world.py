@@ -152,6 +152,7 @@ class Peer:
         self.world = world
         self.name = name
         self.role = Role.CLIENT
+        self.newest = levels.newest()
         self.scope = world.scope
         self.closed = trio.Event()
         self.hung_up_at = math.inf
@@ -436,6 +437,12 @@ class World:
         self.hold_recall: trio.Event | None = None
         self.log: list[tuple[str, str, Any]] = []
         self.nursery: trio.Nursery
+
+    def raise_level(self, level: int = levels.newest()) -> None:
+        """Raise the feature level of the cluster and all its clients."""
+        self.map = msgspec.structs.replace(self.map, level=level)
+        for files in self.clients.values():
+            files.client.router._view.map = self.map
 
     async def serve(self, node: int, method: str, request: Any, peer: Peer) -> Any:
         if method == "root.session":
