@@ -46,6 +46,8 @@ def upgrade_status(cluster):
 
 def finish(cluster):
     until(lambda: not upgrade_status(cluster)["mounts"], seconds=60, what="no older client")
+    # The session of a mount that an early release has left behind expires after a minute.
+    until(lambda: not upgrade_status(cluster)["silent"], seconds=120, what="no unknown client")
     cluster.cfs("admin", "upgrade", "finish", *admin(cluster))
     assert upgrade_status(cluster)["level"] == levels.newest()
 

@@ -146,9 +146,12 @@ def finish(
 def raise_level(directory: Path, *, shut_out: bool = False) -> admin.UpgradeProgress:
     """Raise the feature level, and wait briefly for all nodes to adopt it. Raises Refused."""
     fetch_state = partial(call_admin, directory, admin.UpgradeStatus())
-    poll_while(
-        fetch_state, lambda state: bool(state.away) and state.level < state.newest, STARTING_S
-    )
+
+    def is_starting(state: admin.UpgradeProgress) -> bool:
+        # After a restart of a metadata node, its clients need a moment to reach it again.
+        return bool(state.away or (state.silent and not shut_out)) and state.level < state.newest
+
+    poll_while(fetch_state, is_starting, STARTING_S)
     call_admin(directory, admin.UpgradeFinish(shut_out=shut_out))
     return poll_while(fetch_state, lambda state: bool(state.behind), ADOPT_S)
 
@@ -171,6 +174,7 @@ def _show(state: admin.UpgradeProgress, *, as_json: bool) -> None:
     for label, names in (
         ("older software, to be upgraded", state.older),
         ("mounts or gateways with older software (remount or restart them)", state.mounts),
+        ("silent clients that may run older software", state.silent),
         ("offline", state.away),
         ("not at this level yet", state.behind),
     ):

@@ -227,6 +227,11 @@ class SilentSessions(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
 
     sessions: tuple[SilentSession, ...]
     omitted: int = 0
+    maybe_older: dict[int, str] = {}
+    """The names of the clients whose software is older or unknown, by session.
+
+    A session that has yet to reach a new leader is among them, however short its silence.
+    """
 
 
 class EndSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -27,6 +27,11 @@ class UpgradeProgress(msgspec.Struct, frozen=True, kw_only=True):
     """
     behind: tuple[str, ...]
     """Nodes that have not adopted the cluster's feature level yet."""
+    silent: tuple[str, ...] = ()
+    """Some of the other clients whose software is older or unknown, each with its session.
+
+    Also the shards that did not report their clients. Empty at the newest feature level.
+    """
 
 
 class UpgradeStatus(Request[UpgradeProgress], frozen=True, kw_only=True):
@@ -59,8 +64,8 @@ class UpgradeAbort(Request[JobId], frozen=True, kw_only=True):
 class UpgradeFinish(Request[UpgradeProgress], frozen=True, kw_only=True):
     """Raise the cluster's feature level, after which older software is refused.
 
-    Raises Refused while a node is offline or runs older software. Mounts and gateways with older
-    software also block the upgrade, unless `shut_out` is set.
+    Raises Refused while a node is offline or runs older software. Mounts and gateways whose
+    software is older or unknown also block the upgrade, unless `shut_out` is set.
     """
 
     RULES = Rules("upgrade_finish")

@@ -138,6 +138,8 @@ class Parked(NamedTuple):
 
     name: str
     pins: tuple[int, ...]
+    may_be_older: bool = True
+    """Whether its client may run an older release. A new leader does not know."""
 
 
 def not_owned(session: int, peer: Peer) -> Refused:

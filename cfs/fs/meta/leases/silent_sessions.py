@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable
 import trio
 
 from cfs.core import levels
+from cfs.core.api.cluster import Role
 from cfs.core.api.session import KeptSpace, SilentSession, SilentSessions
 from cfs.core.errors import NotFound, Refused, Retryable
 from cfs.core.ids import ROOT_INO
@@ -138,19 +139,30 @@ class Silences:
             await rehearse_each(self._is_unlinked, {*leased, *entry.opened, *entry.read})
 
     def _has_ended(self, session: int, record: records.Session) -> bool:
-        """Return whether a session that has been silent for a minute is not worth keeping.
-
-        A proxy closes its connections when a link fails, so a mount is kept even after that.
-        """
-        if self._level() < levels.SILENT_SESSIONS or record.no_grace:
+        """Return whether a session that has been silent for a minute is not worth keeping."""
+        if self._level() < levels.SILENT_SESSIONS or self._has_nothing_to_lose(session, record):
             return True
+        return self._silent_s(session, record) >= self._silent_session_s()
+
+    def _has_nothing_to_lose(self, session: int, record: records.Session) -> bool:
+        """Return whether a session keeps no changes, or its process is known to be gone.
+
+        A proxy closes its connections when a link fails, so that proves nothing of a mount.
+        """
         entry = self._table.sessions.get(session)
         if entry is not None and (
             entry.doomed or (entry.peer.hung_up_at < math.inf and not entry.restarts)
         ):
             return True
-        is_too_old = self._silent_s(session, record) >= self._silent_session_s()
-        return is_too_old or self._revocations.is_succeeded(session)
+        return record.no_grace or self._revocations.is_succeeded(session)
+
+    def _may_be_older(self, session: int) -> bool:
+        """Return whether a session may belong to a mount or gateway with an older release."""
+        if (entry := self._table.sessions.get(session)) is not None:
+            is_client = entry.peer.role in (Role.CLIENT, Role.READER, Role.GATEWAY)
+            return is_client and entry.peer.newest < levels.newest()
+        parked = self._table.parked.get(session)
+        return parked is None or parked.may_be_older
 
     async def _park(self, session: int, record: records.Session) -> None:
         others = [s for s, other in self._table.parked.items() if other.name == record.name]
@@ -159,7 +171,7 @@ class Silences:
             return
         pins = sorted(self._pins(session, record), key=lambda i: (not self._is_unlinked(i), i))
         since_ns = self._clock.time_ns() - int(self._silent_s(session, record) * 1e9)
-        parked = Parked(record.name, tuple(pins[:PINS_MAX]))
+        parked = Parked(record.name, tuple(pins[:PINS_MAX]), self._may_be_older(session))
         await self._revocations.park(session, parked, max(1, since_ns))
 
     def _is_unlinked(self, ino: int) -> bool:
@@ -190,12 +202,18 @@ class Silences:
     # --- for administrators
 
     def report(self) -> SilentSessions:
-        """List the silent sessions."""
+        """List the silent sessions, and those that a higher feature level could evict."""
         state = self._group.state
+        sessions = {s: record for s, record in read.sessions(state).items() if record.open}
+        older = [
+            (session, record.name)
+            for session, record in sessions.items()
+            if self._may_be_older(session) and not self._has_nothing_to_lose(session, record)
+        ]
         silent = [
             (silent_s, session, record)
-            for session, record in read.sessions(state).items()
-            if record.open and (silent_s := self._silent_s(session, record)) >= LISTED_S
+            for session, record in sessions.items()
+            if (silent_s := self._silent_s(session, record)) >= LISTED_S
         ]
         silent.sort(key=lambda row: row[0], reverse=True)
         rows = tuple(
@@ -212,7 +230,9 @@ class Silences:
             )
             for silent_s, session, record in silent[:LISTED_MAX]
         )
-        return SilentSessions(sessions=rows, omitted=len(silent) - len(rows))
+        return SilentSessions(
+            sessions=rows, omitted=len(silent) - len(rows), maybe_older=dict(older[:LISTED_MAX])
+        )
 
     async def end(self, session: int) -> None:
         """Expire a silent session. Raises NotFound, Refused, Retryable."""

@@ -10,25 +10,33 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from msgspec.structs import replace
+
 from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.admin import UpgradeProgress
 from cfs.core.api.cluster import NodeState
+from cfs.core.api.methods import META_SILENT
 from cfs.core.api.root import NodeStatus
-from cfs.core.errors import Refused, Retryable
+from cfs.core.api.session import GetSilentSessions
+from cfs.core.errors import CfsError, Refused, Retryable
+from cfs.core.ids import ShardId, group_of
 from cfs.core.root import commands, records
 from cfs.fs.root.cluster import kinds
+from cfs.fs.root.runtime.all_shards import AllShards
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.sweep import Shards
 from cfs.net.periodic import run_periodically
 from cfs.net.workers import Worker
 
 POLL_S = 1.0
 HEARTBEAT_AGE_S_MAX = 3.0
+SHARD_TIMEOUT_S = 3.0
 QUIET_MS = 86_400_000
 MOUNTS_MAX = 8
-"""Maximum number of mounts running an older release that a metadata node reports in a heartbeat."""
+"""Maximum number of older mounts in a metadata node's heartbeat, and of silent ones in a status."""
 
 
 def upgrade_status(level: int, nodes: Iterable[NodeStatus]) -> UpgradeProgress:
@@ -105,6 +113,12 @@ def obstacles(status: UpgradeProgress, *, shut_out: bool) -> tuple[str, ...]:
             f"mounts or gateways with older software: {', '.join(status.mounts)}: run cfs remount "
             "DIR there or restart the gateway, or use --shut-out to evict them"
         )
+    if status.silent and not shut_out:
+        reasons.append(
+            f"silent clients that may run older software: {', '.join(status.silent)}: wake each "
+            "machine and upgrade it; if one will not return, run cfs admin sessions --end "
+            "SESSION, or use --shut-out to evict the older ones, which lose their unsynced data"
+        )
     return tuple(reasons)
 
 
@@ -116,7 +130,11 @@ class Upgrade:
         replica: RootReplica,
         nodes: Callable[[], Iterable[NodeStatus]],
         rollout: Callable[[], records.JobRecord | None],
+        shards: Shards,
+        all_shards: AllShards,
     ) -> None:
+        self._shards = shards
+        self._all_shards = all_shards
         self._rollout = rollout
         self.worker = Worker("level")
         self._replica = replica
@@ -151,10 +169,35 @@ class Upgrade:
         )
 
     async def _status(self, _request: admin.UpgradeStatus, _by: str) -> UpgradeProgress:
-        return self.upgrade_status()
+        return await self._with_silent_clients()
+
+    async def _with_silent_clients(self) -> UpgradeProgress:
+        """Return the status with the clients that no heartbeat shows, as they are not connected."""
+        sessions: dict[int, str] = {}
+        unanswered: list[int] = []
+
+        async def ask(shard: ShardId) -> None:
+            request = GetSilentSessions(shard=shard)
+            try:
+                reply = await self._shards.call(
+                    group_of(shard), META_SILENT, request, timeout_s=SHARD_TIMEOUT_S
+                )
+                sessions.update(reply.maybe_older)
+            except CfsError:
+                unanswered.append(shard)
+
+        if self.upgrade_status().level < levels.newest():
+            await self._all_shards.each(ask)
+        status = self.upgrade_status()
+        known = {*status.mounts, *(node.name for node in self._nodes())}  # nodes have sessions too
+        silent = [
+            f"{name} (session {s})" for s, name in sorted(sessions.items()) if name not in known
+        ]
+        silent += (f"any of shard {shard} (it does not answer)" for shard in sorted(unanswered))
+        return replace(status, silent=tuple(silent[:MOUNTS_MAX]))
 
     async def _finish(self, request: admin.UpgradeFinish, _by: str) -> UpgradeProgress:
-        status = self.upgrade_status()
+        status = await self._with_silent_clients()
         level = levels.require_supported(request.level or status.newest, "the requested upgrade")
         if status.level < level:
             if job := self._rollout():

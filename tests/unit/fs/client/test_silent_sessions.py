@@ -242,9 +242,12 @@ def test_a_commit_whose_flush_was_cancelled_is_no_other_clients_write(
 
 @pytest.mark.parametrize("truncates", [False, True], ids=["fallocate", "truncate"])
 @pytest.mark.parametrize(("write_at_s", "delay_s"), [(0.5, 1.8), (1.2, 1.8), (1.2, 3)])
-@pytest.mark.parametrize("level", [levels.LAST_WRITERS - 1, levels.newest()])
+@pytest.mark.parametrize(
+    ("level", "upgrades"),
+    [(levels.LAST_WRITERS - 1, False), (levels.LAST_WRITERS - 1, True), (levels.newest(), False)],
+)
 def test_a_change_that_timed_out_is_no_other_clients_write(
-    write_at_s: float, delay_s: float, level: int, *, truncates: bool
+    write_at_s: float, delay_s: float, level: int, *, truncates: bool, upgrades: bool
 ) -> None:
     size = HOLE_BYTES_MAX + 1
 
@@ -252,6 +255,11 @@ def test_a_change_that_timed_out_is_no_other_clients_write(
         return delay_s * any(getattr(op, "size", 0) == size for op in getattr(request, "ops", ()))
 
     async def scenario(world: World) -> None:
+        def upgrade_at_reply(method: str, request: Any) -> float:
+            if delay_change(method, request):
+                world.raise_level()
+            return 0
+
         async def change() -> None:
             with pytest.raises(DeadlineExceeded):
                 await (a.setattr(ino, size=size) if truncates else a.fallocate(fh, 0, 0, size))
@@ -262,6 +270,8 @@ def test_a_change_that_timed_out_is_no_other_clients_write(
         fh = await a.open(ino, os.O_WRONLY)
         a.client.local.try_setattr = lambda _op: None  # as when the extents are not cached
         world.call_delay = delay_change
+        if upgrades:  # between the change and its reply
+            world.reply_delay = upgrade_at_reply
         async with trio.open_nursery() as nursery:
             nursery.start_soon(change)
             await trio.sleep(write_at_s)
@@ -488,6 +498,44 @@ def test_lists_of_open_files_and_of_sessions_are_limited(monkeypatch: pytest.Mon
         await trio.sleep(10)
         report = leader_of(world).silences.report()
         assert (len(report.sessions), report.omitted) == (1, 1)
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+def test_a_silent_clients_software_is_unknown_to_a_new_leader(*, is_older: bool) -> None:
+    async def scenario(world: World) -> None:
+        def doubted() -> list[str]:
+            return sorted(leader_of(world).silences.report().maybe_older.values())
+
+        a, _, work = await clients(world)
+        await lock(a, work, b"locked")
+        session = a.client.session.id
+        leader_of(world).table.sessions[session].peer.newest -= is_older
+        assert doubted() == ["a"] * is_older
+        await silence(world)
+        assert doubted() == ["a"] * is_older
+        world.lead(2)
+        await trio.sleep(5)
+        assert doubted() == ["a"]
+        if is_older:
+            await leader_of(world).silences.end(session)
+        else:
+            world.cut.clear()
+            await trio.sleep(15)
+        assert not doubted()
+
+    run(scenario, seeds=1)
+
+
+def test_a_session_is_unknown_to_a_new_leader_before_it_counts_as_silent() -> None:
+    async def scenario(world: World) -> None:
+        await clients(world)
+        world.cut.add("a")
+        world.lead(2)
+        await trio.sleep(3)
+        report = leader_of(world).silences.report()
+        assert (report.sessions, list(report.maybe_older.values())) == ((), ["a"])
 
     run(scenario, seeds=1)
 

@@ -19,6 +19,7 @@ from cfs.core.api import meta
 from cfs.core.api.cluster import Profile
 from cfs.core.api.methods import InternalReply
 from cfs.core.api.root import GroupLoad, Heartbeat
+from cfs.core.api.session import SilentSessions
 from cfs.core.api.store import DiskStat, StoreStat
 from cfs.core.errors import Unavailable
 from cfs.core.meta.referenced import ReferencedPage
@@ -66,6 +67,7 @@ class Shards:
     def __init__(self):
         self.silent = False
         self.totals = {}
+        self.maybe_older = {}
 
     async def call(self, _group, method, _request, **_options):
         await trio.lowlevel.checkpoint()
@@ -73,6 +75,8 @@ class Shards:
             raise Unavailable("the shard has no leader")
         if method == "meta.statfs":
             return meta.StatFsReply(inodes=1, logical_bytes=0, inline_bytes=0, **self.totals)
+        if method == "meta.silent":
+            return SilentSessions(sessions=(), maybe_older=self.maybe_older)
         page = ReferencedPage(segments={}, keys_read=0, resume=b"")
         return InternalReply(result=msgspec.msgpack.encode(page))
 

@@ -363,6 +363,20 @@ async def test_an_upgrade_is_finished(stage):
     await stage.admin("upgrade_finish")
 
 
+@pytest.mark.old_level
+@staged(level=levels.newest() - 1)
+async def test_a_client_of_unknown_software_blocks_the_upgrade_until_it_is_evicted(stage):
+    stage.shards.maybe_older = {7: "laptop", 8: "m1"}
+    with pytest.raises(Refused, match=r"software: laptop \(session 7\): .*--end.*--shut-out"):
+        await stage.admin("upgrade_finish")
+    stage.shards.silent = True
+    with pytest.raises(Refused, match="shard 0"):
+        await stage.admin("upgrade_finish")
+    stage.shards.silent = False
+    assert (await stage.admin("upgrade_finish", shut_out=True))["level"] == levels.newest()
+    assert not (await stage.admin("upgrade_status"))["silent"]
+
+
 @promise("level_behind")
 async def test_a_node_reaches_the_level(stage):
     stage.nodes["s1"].beat = {"level": levels.newest() - 1}
