@@ -59,6 +59,8 @@ KEY_ESCROW = 14
 """From this level, an earlier master key opens a metadata mirror until the new one is saved."""
 CONTENDED_DIRECTORIES = 14
 """From this level, a lookup can return its directory, so that S3 requests need no lease on it."""
+ISSUED_POINTS = 14
+"""From this level, a primary records its last recovery point, so its secondary reveals a revert."""
 LOST_PATHS = 13
 """From this level, a mount's recovery log has the handles whose parent has lost its rename."""
 EXACT_HISTORIES = 13

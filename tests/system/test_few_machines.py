@@ -17,7 +17,7 @@ from cfs.core.ids import ROOT_GROUP
 from cfs.core.meta import keys
 from cfs.core.root import records
 from cfs.fs.kv.lmdb_store import LmdbStore
-from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.membership.directory import GONE_BACK, NodeDirectory
 from cfs.fs.meta.mirror import history
 from cfs.fs.meta.mirror.copy_format import files_on
 from cfs.fs.meta.state.state import State
@@ -459,6 +459,8 @@ def test_a_reverted_node_stops_until_its_newer_mirror_is_discarded(tmp_path, new
         wait_for_mirror(cluster, 2)
         assert not (cluster.mount / "file").exists()
         assert not list(disks[0].glob("metadata-mirror/*.missing"))
+        until(lambda: not (meta / GONE_BACK).exists(), seconds=WAIT_S, what="the hold begins")
+        assert json.loads(admin(cluster, "release", "--json").stdout)["released"]
 
         cluster.down()
         with contextlib.closing(LmdbStore(meta / "state")) as store:

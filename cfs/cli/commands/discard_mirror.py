@@ -26,6 +26,7 @@ def discard_mirror(
 
     A metadata node keeps a copy that is newer than its own metadata, or that it cannot judge. To
     get those changes back, run `cfs node restore-meta` instead. Run this on the node's machine.
+    A node that has stopped for a newer copy then holds all deletions until `cfs admin release`.
     """
     from cfs.fs.meta.mirror.copy_format import discard  # noqa: PLC0415 - slow import
     from cfs.fs.meta.mirror.directory import COPY_FILES, DIRECTORY, RealMirrorDirectory  # noqa: PLC0415

@@ -77,6 +77,8 @@ class Expected(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The faults of the backups that were found damaged or lost, by their numbers."""
     restored: bool = False
     """Whether the cluster is on hold after a restore, so the destination may be ahead of it."""
+    may_be_behind: bool = False
+    """Whether it is `restored` only in that its metadata mirror may have later changes."""
 
 
 class GetBackupKeys(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -23,6 +23,8 @@ class CreateRecoveryPoint(msgspec.Struct, frozen=True, array_like=True, kw_only=
     """
 
     shown: int = 0
+    received: int = 0
+    """The last point that the caller has begun to copy, with its keys and rights; 0 if unknown."""
 
 
 class RecoveryPoint(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -77,6 +79,10 @@ class Site(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Whether the site's software serves `site.users` and `site.copies`."""
     missing_bytes: int = 0
     """How much data a secondary lacks because the primary could not read it."""
+    issued: int = 0
+    """See `SiteRecord.issued`."""
+    may_be_behind: bool = False
+    """Whether the site's metadata mirror may have later changes than the site."""
 
 
 class Demote(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -77,6 +77,14 @@ def refusal(what: str) -> str:
     return f"{what} waits after the restore of the metadata, until you run {RELEASE}"
 
 
+def doubt(what: str) -> str:
+    """Return the sentence that explains why something waits for the metadata mirror."""
+    return (
+        f"{what} waits, because the metadata mirror may have later changes than its node: "
+        "follow the advice about the mirror in that cluster's cfs status"
+    )
+
+
 def is_rolled_back(kv: Reader) -> bool:
     """Return whether this site was restored, and has shared no recovery point since then."""
     site = sites.read_site(kv)

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable
-from typing import ClassVar, TypeVar
+from typing import Annotated, ClassVar, TypeVar
 
 import msgspec
 
+from cfs.core import levels
 from cfs.core.errors import Refused, Retryable
 from cfs.core.kv import Reader, Writer, prefix_end
+from cfs.core.levels import Since
 from cfs.core.root import records, volume_copies
 from cfs.core.root.command import Command
 from cfs.core.root.quotas import QUOTA_PREFIX
@@ -106,6 +108,8 @@ class SiteRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """
     opening: int = 0
     """The progress of this site's promotion to primary; see `PromotionPhase`."""
+    issued: Annotated[int, Since(levels.ISSUED_POINTS)] = 0
+    """No recovery point that this site has served since its promotion is higher; 0 if unknown."""
 
 
 records.add_kind(SiteRecord)
@@ -150,6 +154,14 @@ def follows(kv: Reader) -> str:
     """Return the primary site's name if the peer site is the primary, else an empty string."""
     site = read_site(kv)
     return site.peer if site is not None and site.role != SiteRole.WRITES else ""
+
+
+def is_lost_point(point: int, *, moment: int, issued: int) -> bool:
+    """Return whether a recovery point at the other site proves that a primary has gone back.
+
+    `moment` and `issued` are those of the primary, which records each point before it serves it.
+    """
+    return 0 < issued < point != moment
 
 
 def at_primary(apply: Callable[[Writer, _C], int]) -> Callable[[Writer, _C], int]:

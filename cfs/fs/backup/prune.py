@@ -75,7 +75,8 @@ async def prune(
     `remove` also accepts the loss of a backup. Raises Doubt, Refused, NotFound.
     """
     if expected.restored and not dry_run:
-        raise Refused(restore_hold.refusal("pruning"))
+        explain = restore_hold.doubt if expected.may_be_behind else restore_hold.refusal
+        raise Refused(explain("pruning"))
     await reconcile.require_repository(store, expected)
     listing = await marks.read_listing(store)
     lost = await reconcile.lost_backups(store, keyring, listing, expected)

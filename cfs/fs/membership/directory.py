@@ -18,6 +18,7 @@
                               applied
     rebuild                   msgpack: the term of each replica that is to be rebuilt, by group
     awaits-map                a restored metadata node; see `cfs.fs.recovery.first_start`
+    gone-back                 empty: a lone metadata node has met a newer copy of its mirror
     access                    storage nodes: the access tables; see `cfs.fs.store.last_state`
     wal/ state/               metadata nodes: write-ahead log and applied state (`cfs.fs.meta`)
     disks                     storage nodes: the directories of the disks, one per line
@@ -60,6 +61,7 @@ IF_ALONE = (
 )
 BEFORE_RESTORE = "before-restore"
 AWAITS_MAP = "awaits-map"
+GONE_BACK = "gone-back"
 NEXT_KEY, SAVED_KEY = "master.next", "master.saved"
 _MAP_DECODER = msgspec.msgpack.Decoder(ClusterMap)
 

@@ -8,6 +8,7 @@ it. The disks are those in the list of the machine's storage node, so they follo
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import trio
@@ -23,9 +24,9 @@ from cfs.core.place.replicas import REPLICAS, mirror_copies_wanted
 from cfs.core.root import restore_hold
 from cfs.fs.disk import media
 from cfs.fs.disk.port import Directory
-from cfs.fs.disk.whole import RealStateFile, StateFile
+from cfs.fs.disk.whole import RealStateFile, StateFile, remove_file, write_whole
 from cfs.fs.display.escaping import quoted
-from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.membership.directory import GONE_BACK, NodeDirectory
 from cfs.fs.meta.log.wal import Wal
 from cfs.fs.meta.mirror import history
 from cfs.fs.meta.mirror.copies import DataDisk, describe
@@ -74,9 +75,12 @@ class MetaMirror(ports.Mirror):
         self._turn = trio.Lock()
         self._host: Host | None = None
         self._node = process.view.node(process.member.node_id)
+        self._mark = process.node_directory.path / GONE_BACK
+        self._has_gone_back = False
         if not isinstance(process.ports, SystemPorts):
             return
         parent = self._node.parent if self._node is not None else 0
+        self._has_gone_back = not parent and self._mark.exists()
         self._home = SystemHome(process, None if parent else is_key_in_use)
         self._mirror = Mirror(
             self._home,
@@ -113,7 +117,8 @@ class MetaMirror(ports.Mirror):
         """Continue the existing copies before the node serves. Raises MustRestore."""
         self._host = host
         if self._mirror is not None:
-            self._mirror.resume(self._need(host))
+            with self._marking(self._mirror):
+                self._mirror.resume(self._need(host))
 
     def start(self, nursery: trio.Nursery, host: Host) -> None:
         """Keep the mirror in the background."""
@@ -126,7 +131,7 @@ class MetaMirror(ports.Mirror):
 
     def may_be_behind(self) -> bool:
         """Return whether a restore of the mirror may need file data that looks like garbage."""
-        return self._mirror is not None and self._mirror.may_be_behind
+        return self._has_gone_back or (self._mirror is not None and self._mirror.may_be_behind)
 
     def has_unseen_disk(self) -> bool:
         """Return whether any data disk is still to be searched for such changes."""
@@ -135,6 +140,15 @@ class MetaMirror(ports.Mirror):
     def may_have_gone_back(self) -> bool:
         """Return whether the copies did not confirm the node's state at its start."""
         return self._mirror is not None and self._mirror.may_have_gone_back
+
+    def has_gone_back(self) -> bool:
+        """Return whether the node has stopped for a newer copy, and now goes on without it."""
+        return self._has_gone_back
+
+    async def forget_going_back(self) -> None:
+        """End `has_gone_back` durably, because the root group has recorded it. Raises OSError."""
+        await self._process.threads.run(remove_file, self._mark)
+        self._has_gone_back = False
 
     def outage(self) -> int:
         """Return a number that grows with each period in which changes wait; 0 outside them."""
@@ -205,16 +219,33 @@ class MetaMirror(ports.Mirror):
         )
 
     async def _tend(self, mirror: Mirror, host: Host) -> bool:
+        def tend() -> bool:
+            with self._marking(mirror):
+                return mirror.tend(need)
+
         async with self._turn:
             if (need := self._need(host)).wanted:  # a new copy would miss the engine's writes
                 await host.writer.keep_tail()
             else:
                 host.writer.lends_tail = True
             try:
-                return await self._process.threads.run(mirror.tend, need)
+                return await self._process.threads.run(tend)
             except MustRestore as error:
                 host.fail(error)
                 return False
+
+    @contextmanager
+    def _marking(self, mirror: Mirror) -> Iterator[None]:
+        """Remember a stop for a newer copy, which may be discarded or unmounted. Blocks.
+
+        A restore of the mirror replaces the directory, and the mark with it.
+        """
+        try:
+            yield
+        finally:
+            if mirror.has_lost_changes:
+                with suppress(OSError):  # the node must stop, and say why
+                    write_whole(self._mark, b"", mode=0o600)
 
     def _need(self, host: Host) -> Need:
         root = host.groups.get(ROOT_GROUP)  # after a recovery, the stored map lags behind it

@@ -155,6 +155,8 @@ class Mirror:
         """Whether a listed disk has not been searched for a newer copy since the start."""
         self.may_have_gone_back = False
         """Whether a lone node has started with an earlier state that its disks did not confirm."""
+        self.has_lost_changes = False
+        """Whether the node stops for a newer copy, whose changes no other node has."""
         self.filled_count = 0
         """The number of copies that this run has completed."""
         self._last_note: int | None = None
@@ -596,6 +598,7 @@ class Mirror:
     ) -> None:
         match effect:
             case machine.Stop():
+                self.has_lost_changes = effect.is_newer and not need.has_peer
                 raise MustRestore(self._stop_text(effect, need))
             case machine.Outdate(path) | machine.Reject(path):
                 disk = (self._survey.found.get(Path(path)) or self._survey.notes[Path(path)])[0]

@@ -20,7 +20,6 @@ from cfs.core.api import admin
 from cfs.core.api import backup as api
 from cfs.core.api.methods import Method, ReplyT, RequestT
 from cfs.core.errors import CfsError, Malformed, Refused
-from cfs.core.root import restore_hold
 from cfs.core.root.records import JobState
 from cfs.core.times import past_ms
 from cfs.fs.backup import retention
@@ -149,7 +148,7 @@ class BackupScheduler:
         try:
             context.message = target.location
             *_, header = await Writer(self._cluster, store, target, options).run()
-            if schedule.keep and not restore_hold.is_held(self._replica.state):
+            if schedule.keep and not self._service.expected(target).restored:
                 context.message = f"pruning {target.location}"
                 removed = await self._prune(store, target, schedule)
         except CfsError as error:

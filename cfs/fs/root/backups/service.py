@@ -110,10 +110,13 @@ class BackupService:
     def expected(self, target: api.Target | None) -> api.Expected:
         """Return what a destination should hold."""
         destination = self._catalog.read().find(target) if target else None
+        is_held = restore_hold.is_held(self._replica.state)
+        may_be_behind = not is_held and self._replica.may_be_behind()
         return api.Expected(
             newest=destination.newest if destination else 0,
             damaged=self._checks.of(destination.target).damaged if destination else {},
-            restored=restore_hold.is_held(self._replica.state),
+            restored=is_held or may_be_behind,
+            may_be_behind=may_be_behind,
         )
 
     async def report(self, request: api.ReportBackup) -> meta.Empty:

@@ -65,7 +65,7 @@ class Cluster:
             node_id=runtime.member.node_id, replica=replica, detector=detector, calls=runtime.calls
         )
         self._slow_disks = SlowDisks(replica, runtime.view, detector)
-        self.rollback = RollbackWatch(replica, runtime.view, runtime.entropy)
+        self.rollback = RollbackWatch(replica, runtime.view, runtime.entropy, runtime.mirror)
         self.features = (
             self.rollback.feature,  # first, before the new leader adds entries of its own
             _health(runtime, detector, status, windows),

@@ -8,9 +8,14 @@ does another term at that index: the entries of several elections can replace a 
 The cluster then continues as after a restore (`cfs.core.root.rollback`): otherwise it would issue
 the same session numbers again, and collect the newer data as garbage. Where there are two other
 nodes, two must agree, so that a single one cannot put the cluster on hold.
+
+One machine may have no such witness. There the evidence is a newer copy of the metadata mirror that
+the operator has given up, or a recovery point at the other site (`cfs.fs.root.sites.source`).
 """
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 import trio
 
@@ -18,11 +23,13 @@ from cfs.core import levels
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.incarnations import ID_BYTES, Stamp
 from cfs.core.api.root import Heartbeat
+from cfs.core.errors import CfsError
 from cfs.core.root import commands, records, restore_hold
 from cfs.core.root.rollback import COUNTER_SKIP, next_epoch
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster import event_texts
 from cfs.fs.root.runtime.feature import Duty, Feature
+from cfs.fs.root.runtime.ports import Mirror
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
@@ -36,7 +43,10 @@ WITNESSES = 2
 class RollbackWatch:
     """Compares the nodes' memories with the root group's state, on its leader."""
 
-    def __init__(self, replica: RootReplica, view: ClusterView, entropy: Entropy) -> None:
+    def __init__(
+        self, replica: RootReplica, view: ClusterView, entropy: Entropy, mirror: Mirror
+    ) -> None:
+        self._mirror = mirror
         self._replica = replica
         self._view = view
         self._entropy = entropy
@@ -85,10 +95,17 @@ class RollbackWatch:
 
     async def _run(self) -> None:
         await run_periodically(
-            self._judge, PAUSE_S, worker=self._worker, failure_event="root_worker_failed"
+            self._judge,
+            PAUSE_S,
+            tolerate=(CfsError, OSError),
+            worker=self._worker,
+            failure_event="root_worker_failed",
         )
 
     async def _judge(self) -> None:
+        if self._mirror.has_gone_back():
+            await note_rollback(self._replica, witnesses=["mirror"])
+            await self._mirror.forget_going_back()
         if not self._witnesses:
             self._heard = trio.Event()
         await self._heard.wait()
@@ -106,9 +123,14 @@ class RollbackWatch:
         if len(self._witnesses) < max(1, min(WITNESSES, others)) or restore_hold.is_held(state):
             self._heard = trio.Event()
             return
-        now_ms = self._replica.now_ms()
-        LOG.error("metadata_gone_back", witnesses=sorted(self._witnesses))
-        await self._replica.propose(
-            commands.NoteRollback(epoch=next_epoch(epoch, now_ms * 1000), now_ms=now_ms)
-        )
-        await self._replica.note(event_texts.METADATA_GONE_BACK())
+        await note_rollback(self._replica, witnesses=sorted(self._witnesses))
+
+
+async def note_rollback(replica: RootReplica, *, witnesses: Sequence[int | str]) -> None:
+    """Make the cluster continue as after a restore. Raises as `RootReplica.propose` does."""
+    epoch, now_ms = records.get_counters(replica.state).epoch, replica.now_ms()
+    LOG.error("metadata_gone_back", witnesses=witnesses)
+    await replica.propose(
+        commands.NoteRollback(epoch=next_epoch(epoch, now_ms * 1000), now_ms=now_ms)
+    )
+    await replica.note(event_texts.METADATA_GONE_BACK())

@@ -72,7 +72,7 @@ class VolumeCommands:
                 number = volumes.require(self._replica.state, name).number
                 return admin.VolumeCreated(number=number, changed=False)
             if volume is None:
-                check_no_keys_elsewhere(self._replica.state)
+                check_no_keys_elsewhere(self._replica)
             async with self._client() as files:
                 directory = await _directory_of_volumes(files)
                 number = await self._add(name) if volume is None else volume.number

@@ -79,6 +79,10 @@ class MirroredReplica(RootReplica):
         )
         self._mirror = mirror
 
+    def may_be_behind(self) -> bool:
+        """Return whether this node's metadata mirror may have changes that the state lacks."""
+        return self._mirror.may_be_behind()
+
     async def propose(self, command: commands.AnyCommand) -> int:
         """Do what `RootReplica.propose` does. Raises NotMirrored too."""
         if type(command) in _WITHOUT_MIRROR:

@@ -180,6 +180,13 @@ class Mirror:
         """Return whether the copies did not confirm the node's state at its start."""
         return False
 
+    def has_gone_back(self) -> bool:
+        """Return whether the node has stopped for a newer copy, and now goes on without it."""
+        return False
+
+    async def forget_going_back(self) -> None:
+        """End `has_gone_back` durably, because the root group has recorded it. Raises OSError."""
+
     def outage(self) -> int:
         """Return a number that grows with each period in which changes wait; 0 outside them."""
         return 0

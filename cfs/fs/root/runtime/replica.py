@@ -154,6 +154,10 @@ class RootReplica:
             raise Unavailable("the cluster is being created")
         return record
 
+    def may_be_behind(self) -> bool:
+        """Return whether this node's metadata mirror may have changes that the state lacks."""
+        return False
+
     def degraded(self) -> int:
         """Return the epoch since which segments may not match the erasure profile, or 0."""
         return degraded_since(self.state)

@@ -32,7 +32,7 @@ from cfs.core.api.site import (
 )
 from cfs.core.api.snapshots import Snapshot
 from cfs.core.errors import CfsError, FsError, NotFound, Refused, Unavailable
-from cfs.core.root import restore_hold, snapshots, volumes
+from cfs.core.root import restore_hold, sites, snapshots, volumes
 from cfs.core.root.machine import read_secret
 from cfs.core.root.records import JobState
 from cfs.core.root.sites import SECRET_FOLLOWS, SiteRecord, SiteRole
@@ -314,6 +314,8 @@ class Failback:
         _require_stopped(remote)
         name = self._replica.cluster().name
         restore_hold.require_released(self._replica.state, f"a failback from {name}")
+        if self._replica.may_be_behind():
+            raise Refused(restore_hold.doubt(f"a failback from {name}"))
         if site.common:
             context.cursor = mark_of(remote.name, site.term).encode()
         if remote.role == SiteRole.ASIDE:
@@ -342,11 +344,8 @@ class Failback:
     async def _merge(
         self, link: Link, remote: Site, site: SiteRecord, spec: Spec, context: JobContext
     ) -> None:
-        if remote.rolled_back and not spec.no_merge:
-            raise Refused(
-                f"the metadata of {remote.name} was restored, so a merge would delete the files "
-                "that are newer than its backup: run cfs failback --no-merge"
-            )
+        if not spec.no_merge:
+            require_mergeable(remote, site)
         mark = mark_of(remote.name, site.term)
         snapshot_access = SnapshotAccess(
             snapshot_names(mark, self._replica.cluster().name), self._slot, self._take
@@ -455,6 +454,18 @@ async def _remove_if_empty(aside: SetAside) -> None:
     since_ns = await aside.created_ns()
     await aside.remove_if_empty()
     await aside.purge_work(since_ns)
+
+
+def require_mergeable(remote: Site, site: SiteRecord) -> None:
+    """Raise Refused if the old primary may lack files that nobody has deleted."""
+    is_behind = sites.is_lost_point(site.moment, moment=remote.moment, issued=remote.issued)
+    if remote.may_be_behind and (is_behind or not remote.issued):
+        raise Refused(restore_hold.doubt(f"a merge of the changes of {remote.name}"))
+    if remote.rolled_back or is_behind:
+        raise Refused(
+            f"the metadata of {remote.name} was restored, so a merge would delete the files "
+            "that are newer than its backup: run cfs failback --no-merge"
+        )
 
 
 def _require_stopped(remote: Site) -> None:

@@ -183,6 +183,8 @@ class Follower:
 
         It is kept across passes so that a burst is paid for later.
         """
+        self._received = (0, 0)
+        """The site's term at the last recovery point that the primary served, and that point."""
         self._urgent = False
         """Whether the current replication pass is the final one of a failover."""
 
@@ -574,8 +576,11 @@ class Follower:
 
     async def _request_point(self, link: Link, site: SiteRecord) -> RecoveryPoint:
         self._worker.state = "asking"
-        request = CreateRecoveryPoint(shown=site.moment)
-        return await link.call(SITE_MOMENT, request, timeout_s=30)
+        term, number = self._received
+        request = CreateRecoveryPoint(shown=site.moment, received=number * (term == site.term))
+        point: RecoveryPoint = await link.call(SITE_MOMENT, request, timeout_s=30)
+        self._received = site.term, point.number
+        return point
 
     async def _keys(self, link: Link) -> None:
         """Copy the primary's volume keys and its settings for S3, NFS and SMB."""

@@ -1,4 +1,9 @@
-"""The primary's side of replication: serves recovery points and hands over its role."""
+"""The primary's side of replication: serves recovery points and hands over its role.
+
+A primary whose metadata has gone back must not take the secondary with it. It records each recovery
+point before it serves it, and the secondary names its latest one in every request. A later point
+than the recorded one proves a revert, and puts the primary on hold as a restore does.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +14,7 @@ from typing import Any
 import msgspec
 import trio
 
+from cfs.core import levels
 from cfs.core.api import meta, site
 from cfs.core.api.methods import SITE_FOLLOW, SITE_INTRODUCE, SITE_MOMENT, SITE_STATE, SITE_YIELD
 from cfs.core.errors import DeadlineExceeded, Refused, Retryable, Unavailable
@@ -20,6 +26,7 @@ from cfs.core.root.replication import is_paused, read_replication
 from cfs.core.root.sites import SiteRecord, SiteRole, read_site
 from cfs.core.times import past_ms
 from cfs.fs.root.cluster.keys.admission import is_revoked
+from cfs.fs.root.cluster.rollback import note_rollback
 from cfs.fs.root.namespace.snapshots import Snapshots
 from cfs.fs.root.runtime.all_shards import AllShards
 from cfs.fs.root.runtime.replica import RootReplica
@@ -88,21 +95,20 @@ class Source:
         peer = self._admit(context)
         if current is not None and current.peer != peer:
             raise Refused(f"{current.peer} is the other site already: run cfs site forget first")
+        number, now_ms = self._next(), self._replica.now_ms()
         if current is None or current.role == SiteRole.WRITES:
+            await self._check_history(request, peer)
             self._require_released("replication from")
             if is_paused(self._replica.state):
                 raise Refused(f"replication is paused at {self._replica.cluster().name}")
             if current is not None and current.opening:
                 raise Unavailable("this site is being promoted to primary: try again")
             await self._recover_keys()
-            if current is None or (current.peer, current.moment) != (peer, request.shown):
-                await self._site_state.change(
-                    current, self._with_progress(current, peer, request.shown)
-                )
+            if (record := self._with_progress(current, peer, request, number)) != current:
+                await self._site_state.change(current, record)
         elif not current.handed:  # the site being promoted may repeat its request
             raise Refused(f"this site is not the primary: {current.peer} is")
         self.asked_at = trio.current_time()
-        number, now_ms = self._next(), self._replica.now_ms()
         shard_count = self._replica.cluster().shard_count
         layout = volume_copies.layout(self._replica.state)
         await self._snapshots.mark_recovery_point(number)
@@ -124,6 +130,38 @@ class Source:
             raise Refused(f"{self._replica.cluster().name} has forgotten {peer.name}")
         return peer.name
 
+    async def _check_history(self, request: site.CreateRecoveryPoint, peer: str) -> None:
+        """Go on hold if the secondary is ahead of this site. Raises Refused if it may be."""
+        points = request.shown, request.received
+        if any(self._is_lost(point, self._site_state.record) for point in points):
+            await self._go_on_hold(peer)
+        if any(points):
+            self._require_history("replication from")
+
+    def _is_lost(self, point: int, current: SiteRecord | None) -> bool:
+        """Return whether the other site's recovery point proves an unnoticed revert of this one."""
+        state = self._replica.state
+        if current is None:
+            is_lost = bool(point) and sites.is_new(state) and self._records_points()
+        else:
+            is_lost = sites.is_lost_point(point, moment=current.moment, issued=current.issued)
+        return is_lost and not restore_hold.is_rolled_back(state)
+
+    def _records_points(self) -> bool:
+        return self._replica.require().level >= levels.ISSUED_POINTS
+
+    async def _go_on_hold(self, peer: str) -> None:
+        """Continue as after a restore. Raises Refused while the mirror may undo the revert."""
+        if self._replica.may_be_behind():
+            raise Refused(restore_hold.doubt(f"replication from {self._replica.cluster().name}"))
+        await note_rollback(self._replica, witnesses=[peer])
+
+    def _require_history(self, what: str) -> None:
+        """Raise Refused if neither the mirror nor the recovery points can rule out a revert."""
+        current = self._site_state.record
+        if self._replica.may_be_behind() and not (current and current.issued):
+            raise Refused(restore_hold.doubt(f"{what} {self._replica.cluster().name}"))
+
     def _require_released(self, what: str) -> None:
         """Keep a restored primary from rolling back the secondary, which has newer files."""
         restore_hold.require_released(self._replica.state, f"{what} {self._replica.cluster().name}")
@@ -135,17 +173,24 @@ class Source:
             async with self._connect() as link:
                 await self._take_keys(link)
 
-    def _with_progress(self, current: SiteRecord | None, peer: str, published: int) -> SiteRecord:
-        """Return the primary site's replication state, updated with the secondary's progress."""
-        current = current or SiteRecord(role=SiteRole.WRITES, peer=peer)
-        since_ms = current.moment_ms if published == current.moment else published
-        return msgspec.structs.replace(
-            current,
-            peer=peer,
-            moment=published,
-            moment_ms=since_ms,
-            arrived_ms=self._replica.now_ms(),
-        )
+    def _with_progress(
+        self, current: SiteRecord | None, peer: str, request: site.CreateRecoveryPoint, number: int
+    ) -> SiteRecord:
+        """Return the primary's record with the secondary's progress, and with a new point."""
+        now_ms, published = self._replica.now_ms(), request.shown
+        record = current or SiteRecord(role=SiteRole.WRITES, peer=peer)
+        if current is None or published != current.moment:
+            record = msgspec.structs.replace(
+                record, moment=published, moment_ms=published, arrived_ms=now_ms
+            )
+        if not self._records_points():
+            return record
+        # A point from a clock that was ahead must not hide reverts for ever. It is forgotten once
+        # the secondary has left it behind.
+        earlier = max(record.issued, published, request.received)
+        is_passed = current is not None and current.moment != published < now_ms
+        issued = max(number, past_ms(earlier, now_ms) if is_passed else earlier)
+        return msgspec.structs.replace(record, issued=issued)
 
     def _described(self, number: int, at_ms: int) -> site.RecoveryPoint:
         state = self._replica.state
@@ -173,6 +218,7 @@ class Source:
             rate=rate,
             rolled_back=restore_hold.is_rolled_back(state),
             finds_chunks=True,
+            may_be_behind=self._replica.may_be_behind(),
         )
         if current is None:
             return unpaired
@@ -182,6 +228,7 @@ class Source:
             term=current.term,
             moment=current.moment,
             moment_ms=current.moment_ms,
+            issued=current.issued,
             safe_failback=True,
             paused=is_paused(state),
             full=observed.full,
@@ -194,6 +241,7 @@ class Source:
     ) -> site.RecoveryPoint:
         await self._replica.read()
         self._require_released("a handover by")
+        self._require_history("a handover by")
         number, now_ms = self._next(), self._replica.now_ms()
         async with self._site_state.role_lock:
             peer = self._admit(context)
@@ -258,12 +306,19 @@ class Source:
 
     async def _compare(self, link: Link, current: SiteRecord) -> None:
         while self._shards_open and self._is_primary(current.term):
+            before = self._site_state.record
             remote: site.Site = await link.call(SITE_STATE, site.GetSite(), timeout_s=WATCH_S)
             self._site_state.observed.peer = remote
             self.worker.last_error = ""
             if remote.role == SiteRole.WRITES and remote.term > current.term:
                 await self._stop(current.term, remote)
                 return
+            if remote.role == SiteRole.FOLLOWS and self._is_lost(remote.moment, before):
+                await self._replica.read()  # the point may have been served during the call
+                latest = self._site_state.record
+                if self._is_primary(current.term) and self._is_lost(remote.moment, latest):
+                    with suppress(Refused):  # the secondary reports it
+                        await self._go_on_hold(remote.name)
             if remote.role == SiteRole.FOLLOWS and self._add_shards is not None:
                 # A former primary may have added shards that it never replicated.
                 with suppress(Refused):  # the secondary reports the difference

@@ -105,6 +105,7 @@ class SiteState:
             showing=0,
             handed=0,
             common=0,
+            issued=0,
             moment=0 if diverged else was.moment,
             opening=PromotionPhase.ALONE if alone and not diverged else PromotionPhase.DECIDED,
         )

@@ -1076,6 +1076,17 @@ def test_nothing_is_collected_if_all_copies_have_vanished_between_two_runs(vanis
     assert_whole(machine)
 
 
+@pytest.mark.parametrize("has_peer", [False, True])
+def test_only_a_lone_node_that_stops_for_a_newer_copy_has_lost_changes(has_peer):
+    machine, _ = reverted()
+    machine.start()
+    assert not machine.mirror.has_lost_changes
+    mount(machine, "abc")
+    with pytest.raises(MustRestore):
+        machine.mirror.tend(machine.need._replace(has_peer=has_peer))
+    assert machine.mirror.has_lost_changes != has_peer
+
+
 def test_the_node_starts_once_the_newer_copies_are_discarded():
     machine, files = reverted(late="")
     with pytest.raises(MustRestore):

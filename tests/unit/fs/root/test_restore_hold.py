@@ -1,8 +1,10 @@
 """The hold after a restore lasts until it is released, at every feature level."""
 
+from contextlib import nullcontext
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+import trio
 
 from cfs.core import levels
 from cfs.core.api import admin
@@ -11,11 +13,15 @@ from cfs.core.kv import MemoryStore
 from cfs.core.root import commands, jobs, records, restore_hold, snapshots
 from cfs.core.root.machine import RootMachine
 from cfs.core.root.map import read_map
+from cfs.fs.backup.prune import prune
 from cfs.fs.membership.directory import BEFORE_RESTORE, NodeDirectory
+from cfs.fs.root.backups.service import BackupService
 from cfs.fs.root.cluster.hold import RestoreHold
 from cfs.fs.root.cluster.keys import admission
+from cfs.fs.root.cluster.rollback import RollbackWatch
 from cfs.fs.root.namespace.snapshots import Snapshots
 from cfs.fs.root.runtime.jobs.runner import Jobs
+from cfs.fs.root.storage.tier.jobs import TierJobs
 from tests.unit.fs.root.test_service import Cluster
 from tests.unit.fs.root.test_tables import run
 
@@ -123,3 +129,34 @@ def test_a_release_from_before_a_recovery_does_not_end_its_hold():
     restore_hold.begin(state, 6)
     assert not restore_hold.release(state, commands.ReleaseHold(number=first.number, now_ms=7))
     assert restore_hold.is_held(state)
+
+
+@pytest.mark.parametrize("may_be_behind", [False, True])
+def test_backups_and_the_tier_are_kept_while_the_mirror_may_be_ahead(tmp_path, may_be_behind):
+    async def story():
+        await (cluster := Cluster(tmp_path / "m1")).make()
+        cluster.replica.may_be_behind = lambda: may_be_behind
+        owner = Mock(_replica=cluster.replica)
+        expected = BackupService.expected(owner, None)
+        assert expected.restored == may_be_behind
+        with pytest.raises(Refused, match="mirror") if may_be_behind else nullcontext():
+            TierJobs._require_latest_state(owner)
+        if may_be_behind:
+            with pytest.raises(Refused, match="pruning waits, because the metadata mirror"):
+                await prune(None, {}, {"last": 1}, expected=expected)
+
+    run(story)
+
+
+@pytest.mark.parametrize("has_gone_back", [False, True])
+def test_a_node_that_has_given_up_a_newer_mirror_goes_on_hold(tmp_path, has_gone_back):
+    async def story():
+        await (cluster := Cluster(tmp_path / "m1")).make()
+        mirror = Mock(has_gone_back=lambda: has_gone_back, forget_going_back=AsyncMock())
+        watch = RollbackWatch(cluster.replica, cluster.view, cluster.entropy, mirror)
+        with trio.move_on_after(1):
+            await watch._judge()
+        assert restore_hold.is_held(cluster.replica.state) == has_gone_back
+        assert mirror.forget_going_back.await_count == has_gone_back
+
+    run(story)

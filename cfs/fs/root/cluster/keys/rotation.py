@@ -85,7 +85,7 @@ async def rotate_keys(replica: RootReplica, vault: Vault, number: int) -> list[i
     """Add a key to one volume or to all, and return the new versions in order. Raises Refused."""
     async with vault.changing:
         await replica.settle()
-        check_no_keys_elsewhere(replica.state)
+        check_no_keys_elsewhere(replica)
         counters, known = records.get_counters(replica.state), volume_keys.versions(replica.state)
         versions = [
             volume_keys.version_after(known[volume.number][-1], counters.least_key)
@@ -105,8 +105,9 @@ async def rotate_keys(replica: RootReplica, vault: Vault, number: int) -> list[i
     return versions
 
 
-def check_no_keys_elsewhere(state: Reader) -> None:
+def check_no_keys_elsewhere(replica: RootReplica) -> None:
     """Raise Refused if the other site may have given out the next key version or volume number."""
+    state = replica.state
     site = sites.read_site(state)
     if site is not None and (site.common or site.opening == sites.PromotionPhase.ALONE):
         raise Refused(
@@ -118,3 +119,5 @@ def check_no_keys_elsewhere(state: Reader) -> None:
             f"{site.peer} may have volume keys that are newer than the restored metadata: run "
             f"{restore_hold.RELEASE} and wait for replication, or run cfs site forget"
         )
+    if site is not None and replica.may_be_behind():
+        raise Refused(restore_hold.doubt("a new volume or key"))

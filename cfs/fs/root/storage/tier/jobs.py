@@ -96,9 +96,16 @@ class TierJobs:
         _parse(spec, _Tree)
         require_active(self._settings.get())
 
+    def _require_latest_state(self) -> None:
+        """Keep the objects that only later metadata knows."""
+        what = "the removal of the tier"
+        restore_hold.require_released(self._replica.state, what)
+        if self._replica.may_be_behind():
+            raise Refused(restore_hold.doubt(what))
+
     def _check_removal(self, spec: dict[str, Any]) -> None:
         _parse(spec, _Removal)
-        restore_hold.require_released(self._replica.state, "the removal of the tier")
+        self._require_latest_state()
         require_tier(self._settings.get())
         profile = self._replica.cluster().profile
         needed = self._tiered_bytes() * profile.total // profile.data
@@ -157,7 +164,7 @@ class TierJobs:
             context.advance(length)
 
     async def _remove(self, job: Job, context: JobContext) -> dict[str, Any]:
-        restore_hold.require_released(self._replica.state, "the removal of the tier")
+        self._require_latest_state()
         config = await self._settings.change(_start_recalling)
         if config.state == TierState.NONE:
             return {"bytes": context.done}

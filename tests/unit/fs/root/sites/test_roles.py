@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
@@ -18,15 +18,20 @@ import msgspec
 import pytest
 import trio
 import trio.testing
+from msgspec.structs import replace
 
+from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.site import Demote
 from cfs.core.errors import CfsError, Refused, Retryable, Unavailable
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import commands as shard_commands
-from cfs.core.root import records, restore_hold
+from cfs.core.root import records, restore_hold, rollback, sites
+from cfs.core.root.commands import NoteRollback
 from cfs.core.root.sites import SECRET_FOLLOWS, SITE_KEY, SetSite, SiteRecord, SiteRole, set_site
-from cfs.fs.root.sites.failback import Failback
+from cfs.core.times import FUTURE_MS
+from cfs.fs.root.cluster.keys.rotation import check_no_keys_elsewhere
+from cfs.fs.root.sites.failback import Failback, require_mergeable
 from cfs.fs.root.sites.failover import Failover
 from cfs.fs.root.sites.follower import Follower
 from cfs.fs.root.sites.source import Source
@@ -82,6 +87,8 @@ class Site:
         self.writes = name == "a"
         self.moments: dict[int, list[str]] = {}
         self.other: Site
+        self.offset_ms = 0 if name == "a" else 5_000_000
+        self.level, self.is_in_doubt = levels.newest(), False
         site_state = SiteState(replica=self, shards=self, snapshots=self)  # type: ignore[arg-type]
         self.source = Source(
             replica=self,
@@ -142,7 +149,15 @@ class Site:
 
     # --- the replica
 
-    async def propose(self, command: SetSite) -> int:
+    def may_be_behind(self) -> bool:
+        return self.is_in_doubt
+
+    async def note(self, _event: object) -> None:
+        await trio.lowlevel.checkpoint()
+
+    async def propose(self, command: SetSite | NoteRollback) -> int:
+        if isinstance(command, NoteRollback):
+            return rollback.note(self.state, command)
         return await self.faults.step(lambda: set_site(self.state, command))  # type: ignore[no-any-return]
 
     async def read(self) -> MemoryStore:
@@ -150,13 +165,13 @@ class Site:
         return self.state
 
     def require(self) -> Any:
-        return SimpleNamespace(term=1)
+        return SimpleNamespace(term=1, level=self.level)
 
     def cluster(self) -> Any:
         return SimpleNamespace(name=self.name, shard_count=1)
 
     def now_ms(self) -> int:
-        return int(trio.current_time() * 1000) + (0 if self.name == "a" else 5_000_000)
+        return int(trio.current_time() * 1000) + self.offset_ms
 
     # --- the shards and snapshots
 
@@ -261,10 +276,11 @@ class Copier(Follower):
         return record
 
 
-async def pair(faults: Faults) -> tuple[Site, Site]:
+async def pair(faults: Faults, level: int = 0) -> tuple[Site, Site]:
     """Create fake primary and secondary sites, with one write not yet replicated."""
     a, b = Site("a", faults), Site("b", faults)
     a.other, b.other = b, a
+    a.level = b.level = level or levels.newest()
     records.put_secret(b.state, SECRET_FOLLOWS, b"a")
     await b.site_state.change(None, SiteRecord(role=SiteRole.FOLLOWS, peer="a"))
     for _ in range(2):
@@ -394,6 +410,96 @@ def test_a_restored_primary_neither_replicates_nor_hands_over() -> None:
         )
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+async def reverted_pair(level: int = 0) -> tuple[Site, Site]:
+    """Return two sites whose primary has gone back to before the secondary's last write."""
+    a, b = await pair(Faults(), level)
+    earlier, data = dict(a.state.scan(b"", b"\xff")), list(a.data)
+    await trio.sleep(1)
+    a.write("lost")
+    await b.poll()
+    for key, value in earlier.items():
+        a.state.put(key, value)
+    a.data = data
+    await trio.sleep(1)
+    return a, b
+
+
+def run(story: Callable[[], Awaitable[None]]) -> None:
+    trio.run(story, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@pytest.mark.parametrize("finder", ["pass", "watch", "failover", "unfinished", "unpaired"])
+def test_a_secondary_that_is_ahead_puts_its_primary_on_hold(finder) -> None:
+    async def story() -> None:
+        a, b = await reverted_pair()
+        if finder == "unfinished":  # it has the keys and rights of a point that it does not show
+            shown = b.site_state.record
+            await b.site_state.change(shown, replace(shown, moment=a.site_state.record.moment))
+        elif finder == "unpaired":
+            a.state.delete(sites.SITE_KEY)
+        with suppress(Refused):
+            await {"watch": a.poll, "failover": lambda: take_over(b)}.get(finder, b.poll)()
+        assert restore_hold.is_held(a.state)
+        await b.poll()
+        assert ("lost" in b.data, b.writes) == (True, False)
+        number = restore_hold.read(a.state).number
+        restore_hold.release(a.state, restore_hold.ReleaseHold(number=number, now_ms=2))
+        await settle(a, b)
+        assert not restore_hold.is_held(a.state)
+
+    run(story)
+
+
+@pytest.mark.parametrize("level", [levels.ISSUED_POINTS - 1, levels.newest()])
+def test_a_reverted_primary_that_cannot_see_its_mirror_leaves_the_secondary_alone(level) -> None:
+    async def story() -> None:
+        a, b = await reverted_pair(level)
+        a.is_in_doubt = True
+        await a.poll()
+        await b.poll()
+        with pytest.raises(Refused, match="the metadata mirror may have later changes"):
+            await take_over(b)
+        with pytest.raises(Refused, match="a new volume or key waits"):
+            check_no_keys_elsewhere(a)
+        assert "lost" in b.data
+        assert not restore_hold.is_held(a.state)  # a restore of the mirror may still undo it
+
+    run(story)
+
+
+@pytest.mark.parametrize("jump_ms", [0, 10**9, -(10**6)])
+def test_failovers_clocks_and_absent_mirrors_are_not_taken_for_a_revert(jump_ms) -> None:
+    async def story() -> None:
+        await trio.sleep(2000)
+        a, b = await pair(Faults())
+        for primary in (a, b, a):
+            await take_over(primary)
+            for change_ms in (jump_ms, -jump_ms):
+                primary.offset_ms += change_ms
+                await settle(primary, primary.other)
+                primary.is_in_doubt = True
+            primary.is_in_doubt = False
+            assert primary.site_state.record.issued <= primary.now_ms() + FUTURE_MS
+        assert not any(restore_hold.is_rolled_back(site.state) for site in (a, b))
+
+    run(story)
+
+
+@pytest.mark.parametrize("is_in_doubt", [False, True])
+@pytest.mark.parametrize("is_reverted", [False, True])
+def test_a_failback_merges_nothing_from_a_reverted_primary(is_reverted, is_in_doubt) -> None:
+    async def story() -> None:
+        a, b = await (reverted_pair() if is_reverted else pair(Faults()))
+        a.is_in_doubt = is_in_doubt
+        await b.site_state.promote(b.site_state.record, 2, alone=True)
+        await a.poll()
+        advice = "mirror" if is_in_doubt else "--no-merge"
+        with pytest.raises(Refused, match=advice) if is_reverted else nullcontext():
+            require_mergeable(await b.call("site.state", None), b.site_state.record)
+
+    run(story)
 
 
 def test_a_restored_primary_takes_the_newer_keys_before_it_replicates_again() -> None:
