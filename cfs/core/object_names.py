@@ -7,7 +7,7 @@ Shards store the results of these functions in events, so a change needs a new f
 from __future__ import annotations
 
 import hashlib
-from urllib.parse import unquote_to_bytes
+from urllib.parse import quote, unquote_to_bytes
 
 from cfs.core.api.annex import ANNEX
 from cfs.core.api.attr import Attr
@@ -25,6 +25,15 @@ UNFINISHED = b".s3~"
 KEY_BYTES_MAX = 1024
 NULL_ID = "null"
 ID_TIME_MAX = (1 << 64) - 1
+MORE = b"+"
+"""Prefix of a directory name that holds a non-final piece of a long object key."""
+END = b"="
+"""Prefix of the last file name when an S3 key is encoded as a path of one or more names."""
+PIECE = 240
+"""Characters per file name when a percent-encoded S3 key is split into path components.
+
+This is below the name length limit.
+"""
 TO_KEY = {0xDC00 + byte: 0xEF00 + byte for byte in range(0x80, 0x100)}
 
 
@@ -38,6 +47,16 @@ def part_of(name: bytes) -> bytes:
     if name.isascii():
         return name
     return name.decode("utf-8", "surrogateescape").translate(TO_KEY).encode()
+
+
+def encode_hidden(rest: bytes) -> list[bytes]:
+    """Encode an S3 key as valid file names for the gateway's hidden state directory.
+
+    The key is relative, and the path lies below `keys` or `versions`.
+    """
+    quoted = quote(rest, safe="").encode()
+    pieces = [quoted[at : at + PIECE] for at in range(0, len(quoted) or 1, PIECE)]
+    return [*(MORE + piece for piece in pieces[:-1]), END + pieces[-1]]
 
 
 def decode_hidden(names: list[bytes]) -> bytes:

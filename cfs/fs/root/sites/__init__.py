@@ -23,6 +23,7 @@ install       installs a group of changes atomically
 set_aside     stores the changes that were not merged
 conflicts     lists those changes
 resolving     applies or discards those changes
+s3_versions   keeps the promoted site's S3 versions when those changes are applied
 volume_merge  reconciles the sites' volumes at failback
 class_merge   carries the old primary's storage classes over
 limit_merge   carries its quotas, volume limits and snapshot schedules over

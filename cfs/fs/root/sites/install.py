@@ -133,6 +133,11 @@ class Installer:
         self._replaced: set[bytes] = set()
         self._adjusted: set[bytes] = set()
 
+    @property
+    def live(self) -> Tree:
+        """The tree in which the changes are installed."""
+        return self._live
+
     def has_installed(self, path: bytes) -> bool:
         """Return whether failback has applied its change to a path, in this or an earlier run."""
         return path in self._adjusted or is_within(path, self._replaced)

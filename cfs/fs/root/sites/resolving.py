@@ -26,7 +26,7 @@ from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.replica import RootReplica
-from cfs.fs.root.sites import copying
+from cfs.fs.root.sites import copying, s3_versions
 from cfs.fs.root.sites.conflicts import Client
 from cfs.fs.root.sites.differences import (
     Change,
@@ -199,9 +199,11 @@ async def apply(
         for path in sorted(adjusted)
         if not is_within(path, tops)
     ]
+    removed = {entry.path for entry in entries if entry.change == "removed"}
     wanted += [
         change
         async for change in changes(base, source, sorted(tops), relevant)
+        if change.new or not s3_versions.is_history(change.path) or is_within(change.path, removed)
         if not await equal(base, change.old, source, change.new, pace)
     ]
     await _check_parents(base, source, wanted)
@@ -212,6 +214,8 @@ async def apply(
                 f"the changes were not applied, because {reason}: stop the programs that use "
                 "these files, then run cfs site apply again"
             )
+        for change in wanted:
+            await s3_versions.keep_replaced(change, base=base, source=source, live=installer.live)
     return [
         entry
         for entry in await aside.entries()

@@ -6,7 +6,7 @@ names, but not for some keys that S3 allows: with an empty part (`a//b`, `a/`), 
 area (`areas`), under the rest of the key that follows the area's directory:
 
     keys/=REST           the rest, quoted as in a URL
-    keys/+PIECE/=REST    a longer one, in pieces of `PIECE` characters
+    keys/+PIECE/=REST    a longer one, in pieces of `object_names.PIECE` characters
     versions/=REST/ID    noncurrent versions and delete markers, see `versions`
     uploads/ID/          multipart uploads, see `uploads`
 
@@ -16,34 +16,26 @@ private-use character U+EF00 plus its value.
 
 from __future__ import annotations
 
-from urllib.parse import quote
-
 from cfs.core.api import annex
 from cfs.core.api.meta import LOOKUP_OTHERS_MAX
 from cfs.core.meta.entries import DOTS, NAME_BYTES_MAX, SNAPSHOTS
+from cfs.core.object_names import END as END
 from cfs.core.object_names import KEY_BYTES_MAX as KEY_BYTES_MAX
 from cfs.core.object_names import KEYS as KEYS
 from cfs.core.object_names import LEGACY_AREA as LEGACY_AREA
+from cfs.core.object_names import MORE as MORE
 from cfs.core.object_names import NONCURRENT as NONCURRENT
 
 # ruff: noqa: PLC0414 - these names are re-exported
 from cfs.core.object_names import TO_KEY
 from cfs.core.object_names import UNFINISHED as UNFINISHED
 from cfs.core.object_names import decode_hidden as decode_hidden
+from cfs.core.object_names import encode_hidden as encode_hidden
 from cfs.core.object_names import is_reserved as is_reserved
 from cfs.core.object_names import part_of as part_of
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 
 UPLOADS = annex.UPLOADS
-MORE = b"+"
-"""Prefix of a directory name that holds a non-final piece of a long object key."""
-END = b"="
-"""Prefix of the last file name when an S3 key is encoded as a path of one or more names."""
-PIECE = 240
-"""Characters per file name when a percent-encoded S3 key is split into path components.
-
-This is below the name length limit.
-"""
 _TO_NAME = {shown: escaped for escaped, shown in TO_KEY.items()}
 
 
@@ -81,13 +73,3 @@ def names_on(key: bytes) -> list[bytes]:
     *folders, last = key.split(b"/")
     parts = [name for part in (last, *folders) if is_part(part) for name in (part, name_of(part))]
     return [*list(dict.fromkeys(parts))[: LOOKUP_OTHERS_MAX - 1], LEGACY_AREA, annex.ANNEX]
-
-
-def encode_hidden(rest: bytes) -> list[bytes]:
-    """Encode an S3 key as valid file names for the gateway's hidden state directory.
-
-    The key is relative, and the path lies below `keys` or `versions`.
-    """
-    quoted = quote(rest, safe="").encode()
-    pieces = [quoted[at : at + PIECE] for at in range(0, len(quoted) or 1, PIECE)]
-    return [*(MORE + piece for piece in pieces[:-1]), END + pieces[-1]]

@@ -77,6 +77,32 @@ def test_versions_unusual_keys_and_etags_are_merged() -> None:
     with_sites(scenario)
 
 
+@pytest.mark.parametrize("whole", [False, True])
+@pytest.mark.parametrize("versioning", [ENABLED, ""])
+def test_applying_a_conflict_keeps_the_versions_of_both_sites(versioning, whole) -> None:
+    async def scenario(sites: Sites) -> None:
+        ino = (await sites.first.make_directories("/b")).ino
+        first = Site(sites.first, ino)
+        if versioning:
+            await write_setting(sites.first, first.bucket, "versioning", versioning)
+        for key in KEYS[:2]:
+            await first.put(key, "common")
+        await sites.diverge()
+        site_a, site_b = Site(sites.a, ino), Site(sites.b, ino)
+        for site, text in ((site_a, "a1"), (site_a, "a2"), (site_b, "b1"), (site_b, "b2")):
+            await trio.sleep(1)
+            for key in KEYS[:2]:
+                await site.put(key, text)
+        assert await sites.merge(Options(merge=True))
+        await sites.apply(b"/b", whole=whole)
+        for key in KEYS[:2]:
+            current, *older = await site_b.etags(key)
+            assert current == "a2"
+            assert sorted(older) == (["a1", "b1", "b2", "common"] if versioning else [])
+
+    with_sites(scenario)
+
+
 @pytest.mark.parametrize("both_changed", [False, True])
 def test_a_merge_adopts_the_policy_and_the_bucket_settings_that_protect(
     *, both_changed: bool
