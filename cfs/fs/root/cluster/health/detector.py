@@ -62,6 +62,13 @@ def disks_lacking(record: NodeRecord, stats: StoreStat) -> int:
     return sum(disk not in usable for disk in record.disks)
 
 
+def lists_no_lost_disk(stats: StoreStat) -> bool:
+    """Return whether all disks in a node's own list work, as after a restore without a lost one."""
+    working = {disk.name for disk in stats.disks if disk.usable and not disk.hung}
+    named = {*(disk.name for disk in stats.disks), *(c.disk for _, c in stats.coded_warnings)}
+    return bool(working) and named == working
+
+
 def vacancies(count: int) -> tuple[bytes, ...]:
     """Return ids that stand for the devices that a node lacks after a partial rebuild.
 

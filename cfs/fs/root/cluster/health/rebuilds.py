@@ -9,7 +9,7 @@ from cfs.core.root.records import NodeRecord
 from cfs.core.root.settings import SettingsRecord
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.conditions import join_names
-from cfs.fs.root.cluster.health.detector import disks_lacking
+from cfs.fs.root.cluster.health.detector import disks_lacking, lists_no_lost_disk
 from cfs.fs.root.cluster.health.supply import Stores, Supply
 from cfs.fs.root.runtime.jobs.progress import amount
 from cfs.fs.root.runtime.problems import Cause, Effect, Problem
@@ -50,7 +50,10 @@ class Rebuilds:
                 yield _replaced_disks(record, count, is_blocked=node_id in self.blocked)
             elif count > sum(disk.hung for disk in stats.disks):  # those are reported as hung
                 is_rebuilt = node_id not in (*self.blocked, *in_maintenance) and has_parity
-                yield _missing_disks(record, count, self._settings.grace_s if is_rebuilt else None)
+                grace_s = self._settings.grace_s if is_rebuilt else None
+                yield _missing_disks(
+                    record, count, grace_s, is_listed=not lists_no_lost_disk(stats)
+                )
         repaired = self._out - self.blocked
         lists = (members for each in self._supplies for members in each.lists)
         if repaired and (count := sum(not repaired.isdisjoint(members) for members in lists)):
@@ -101,12 +104,16 @@ class Rebuilds:
         return join_names(self._records[node_id].node.name for node_id in nodes)
 
 
-def _missing_disks(record: NodeRecord, count: int, grace_s: float | None) -> Problem:
+def _missing_disks(
+    record: NodeRecord, count: int, grace_s: float | None, *, is_listed: bool
+) -> Problem:
+    remedy = "replace them (cfs node replace-disk)"
+    if not is_listed:
+        remedy = "add others in their place (cfs node add-disk)"
     total = max(count, record.disk_count)
     message = (
         f"storage node {record.node.name} lacks {count} of {total} disks with its "
-        "data: mount them and check that storage.disks in its cfs.toml lists them, or replace "
-        "them (cfs node replace-disk)"
+        f"data: mount them and check that storage.disks in its cfs.toml lists them, or {remedy}"
     )
     outlook = ""
     if grace_s is not None:

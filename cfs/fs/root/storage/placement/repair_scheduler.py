@@ -21,7 +21,13 @@ from cfs.core.root.rates import Rate
 from cfs.core.root.records import JobRecord, JobState, NodeRecord, get_counters
 from cfs.core.root.settings import read_settings
 from cfs.core.times import past_ms
-from cfs.fs.root.cluster.health.detector import Detector, disks_lacking, lacks_fragments, vacancies
+from cfs.fs.root.cluster.health.detector import (
+    Detector,
+    disks_lacking,
+    lacks_fragments,
+    lists_no_lost_disk,
+    vacancies,
+)
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.storage.placement.mover import Mover
@@ -281,6 +287,8 @@ class RepairScheduler:
         since = self._missing.setdefault(node.node_id, now)
         overdue = now - since >= read_settings(self._replica.state).grace_s
         awaited = set(record.disks).difference(disks, vacancies(len(record.disks)))
+        if len(awaited) <= record.added_disks < len(disks) and lists_no_lost_disk(stats):
+            awaited.clear()  # the node has new disks in their place, and does not look for them
         overdue = (overdue or not awaited) and node.node_id not in self._detector.in_maintenance
         if overdue or (disks and lacks_fragments(record, stats)):
             await self.start("repair", {"node": node.name})

@@ -69,7 +69,7 @@ async def test_no_rebuild_is_promised_during_maintenance(stage):
 @promise("disk_missing", machines=((100, 100),), profile=(1, 0))
 async def test_no_rebuild_is_promised_without_parity(stage):
     unmounted = stage.nodes["s1"].disks.pop()
-    yield "(cfs node replace-disk)\n"
+    yield "(cfs node add-disk)\n"
     stage.nodes["s1"].disks.append(unmounted)
 
 
@@ -298,6 +298,31 @@ async def test_a_disk_that_fails_in_its_first_moment_is_missed(stage):
     for disks in ((*node.disks, disk("/s1/new")), tuple(node.disks)):
         detector.beat(trio.current_time(), replace(beat, store=replace(beat.store, disks=disks)))
     yield "lacks 1 of 4 disks"
+
+
+@promise("disk_missing", machines=((100, 100, 100),))
+async def test_an_added_disk_replaces_one_that_its_node_no_longer_lists(stage):
+    await trio.sleep(2)
+    stage.nodes["s1"].disks.pop()
+    await trio.sleep(5)
+    assert not stage.server.jobs.active("repair")
+    yield "(cfs node add-disk)"
+    stage.nodes["s1"].disks.append(disk("/s1/new"))
+    await trio.sleep(20)
+    assert "disk_missing" not in await stage.lines()
+
+
+@promise("disk_missing", machines=((100, 100, 100),))
+async def test_a_listed_disk_is_awaited_although_another_was_added(stage):
+    await trio.sleep(2)
+    node = stage.nodes["s1"]
+    unmounted = node.disks.pop()
+    node.store["warnings"] = (f"disk {unmounted.name} is missing",)
+    node.disks.append(disk("/s1/new"))
+    await trio.sleep(20)
+    yield "(cfs node replace-disk)"
+    node.store.clear()
+    node.disks.append(unmounted)
 
 
 @promise("profile_unfilled", machines=THREE, profile=(4, 2))
