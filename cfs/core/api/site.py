@@ -83,6 +83,8 @@ class Site(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """See `SiteRecord.issued`."""
     may_be_behind: bool = False
     """Whether the site's metadata mirror may have later changes than the site."""
+    period_s: float = 0
+    """The site's `site_period_s`, which counts at a secondary; 0 from an earlier release."""
 
 
 class Demote(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

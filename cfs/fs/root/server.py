@@ -193,6 +193,7 @@ class RootServer:
             links=links,
             client=namespace.trees.client,
             capacity=self.storage.capacity,
+            lacks_disks=self.status.lacks_disks_for_copies,
             growth=namespace.growth,
             observed=self.status.observed,
             reviews=access.reviews,

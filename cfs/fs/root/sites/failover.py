@@ -26,14 +26,14 @@ from cfs.core.api.site import (
     ResumePrimary,
     Site,
 )
-from cfs.core.errors import CfsError, NotFound, Refused
+from cfs.core.errors import CfsError, NoSpace, NotFound, Refused
 from cfs.core.root.sites import SiteRecord, SiteRole, read_site
 from cfs.fs.root.cluster.health import replication_lag
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.progress import amount
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.sites.conflicts import Conflict, Conflicts
-from cfs.fs.root.sites.follower import Follower
+from cfs.fs.root.sites.follower import Follower, TooFewDisks
 from cfs.fs.root.sites.link import Connect, Link
 from cfs.fs.root.sites.state import SiteState
 from cfs.net.clocks import format_duration
@@ -59,7 +59,7 @@ PEER_TIMEOUT_S = 6.0
 
 
 class UnsafeFailover(Refused):
-    """Raised when a failover would lose data although both sites are reachable."""
+    """Raised when a failover would lose data or cannot finish, although both sites answer."""
 
 
 class Failover:
@@ -264,7 +264,7 @@ class Failover:
                     f"cannot fail over: the initial sync from {remote.name} is "
                     "incomplete; check cfs site status"
                 )
-            await self._follower.fetch_point(link, None)  # first, to keep the write pause short
+            await self._fetch(link, None, accept_loss=accept_loss)  # keeps the write pause short
             if (missing := await self._follower.fetch_missing(link)) and not accept_loss:
                 name = self._replica.cluster().name
                 raise UnsafeFailover(
@@ -280,10 +280,31 @@ class Failover:
         else:  # this site stopped for a failover that never finished
             await self._site_state.promote(current, current.term + 1, alone=False)
             return
-        published = await self._follower.fetch_point(link, last)
+        published = await self._fetch(link, last, accept_loss=accept_loss)
         remote = await link.call(SITE_STATE, GetSite(), timeout_s=PEER_TIMEOUT_S)
         if (remote.role, remote.term) != (SiteRole.FOLLOWS, term):
             raise UnsafeFailover(
                 f"{remote.name} is the primary again: another command has undone this failover"
             )
         await self._site_state.promote(published, term, alone=False)
+
+    async def _fetch(
+        self, link: Link, point: RecoveryPoint | None, *, accept_loss: bool
+    ) -> SiteRecord:
+        """Replicate a recovery point. A fault of this site is no reason to advise a loss."""
+        peer = self._site_state.record.peer if self._site_state.record else ""
+        try:
+            return await self._follower.fetch_point(link, point, waits=False)
+        except (NoSpace, TooFewDisks) as error:
+            if accept_loss:
+                raise
+            cause = str(error)
+            if isinstance(error, NoSpace):
+                cause = (
+                    f"{self._replica.cluster().name} has no space for the last changes ({error}): "
+                    "add storage there, or delete its local snapshots"
+                )
+            outcome = f"{peer} is still the primary"
+            if point is not None:
+                outcome = f"{peer} is read-only until you repeat this, or run cfs failover {peer}"
+            raise UnsafeFailover(f"cannot fail over: {cause}; {outcome}") from error

@@ -101,6 +101,8 @@ FULL_RETRY_S_MAX = 300.0
 
 The delay doubles after each attempt; garbage is collected meanwhile.
 """
+BLOCKED_S = 10.0
+"""How long a pass receives nothing while this site lacks disks, before it names that cause."""
 COMMAND_S = 30.0
 TRIES = 5
 SHARDS_AT_ONCE = 8
@@ -118,6 +120,10 @@ T = TypeVar("T")
 
 class Paused(Refused):
     """An operator of one of the sites has paused replication."""
+
+
+class TooFewDisks(Refused):
+    """This site has too few working disks to store what it receives."""
 
 
 class Follower:
@@ -140,12 +146,15 @@ class Follower:
         missing: MissingData,
         raise_level: Callable[[int], Awaitable[object]] | None = None,
         match_shards: Callable[[int], Awaitable[None]] | None = None,
+        lacks_disks: Callable[[], bool] = lambda: False,
     ) -> None:
         """Create the worker that replicates from the primary site.
 
         `invite` creates an invitation to this site, `capacity` returns its size (see `_fits`),
         and `raise_level` runs `cfs admin upgrade finish`. `match_shards` is `ShardGrowth.match`.
+        `lacks_disks` returns whether storing data may wait for a disk.
         """
+        self._lacks_disks = lacks_disks
         self._raise_level = raise_level
         self._match_shards = match_shards
         self._site_state = site_state
@@ -468,13 +477,17 @@ class Follower:
         await self._missing.retry(link, self._remote(link), now=True)
         return self._site_state.observed.missing_bytes
 
-    async def fetch_point(self, link: Link, given: RecoveryPoint | None) -> SiteRecord:
+    async def fetch_point(
+        self, link: Link, given: RecoveryPoint | None, *, waits: bool = True
+    ) -> SiteRecord:
         """Fetch the primary site's changes up to a recovery point, and make them visible here.
 
         That is the next recovery point, or the `given` one. Needs the pass lock.
 
         A given recovery point is the last one of a primary that has stopped for a failover. Writers
         wait for it, so neither a pause nor the rate limit delays it.
+
+        Raises TooFewDisks if this site cannot store the data, unless it `waits` for a disk.
         """
         self._urgent = given is not None
         self.busy = True  # while records are staged but not published
@@ -489,7 +502,10 @@ class Follower:
         point = given or await self._request_point(link, site)
         await self._follow_shards(point)
         await self._keys(link)
-        copied = await self._stage_all(link, point, site)
+        async with open_tasks() as nursery:
+            nursery.start_soon(partial(self._watch_disks, waits=waits))
+            copied = await self._stage_all(link, point, site)
+            nursery.cancel_scope.cancel()
         if self._checkpoints.lacking:
             self._losses.delays += 1
             raise Unavailable(
@@ -521,6 +537,23 @@ class Follower:
             "bytes of data"
         )
         return published
+
+    async def _watch_disks(self, *, waits: bool) -> None:
+        """Report a pass that waits for a disk of this site, or end it with TooFewDisks."""
+        observed = self._site_state.observed
+        while True:
+            received = observed.received_bytes
+            await trio.sleep(BLOCKED_S)
+            trouble = (
+                f"{self._replica.cluster().name} has too few working disks to store the replicated "
+                "data: bring back or replace those that cfs status names there"
+            )
+            if received == observed.received_bytes and self._lacks_disks():
+                self._report(trouble)
+                if not waits:
+                    raise TooFewDisks(trouble)
+            elif observed.trouble == trouble:
+                self._report("")
 
     def _begin_pass(self) -> int:
         """Return a new replication pass number, so that shards reject earlier passes' commands.

@@ -42,6 +42,7 @@ class SiteReplication:
         links: Links,
         client: Client,
         capacity: Callable[[], int | None],
+        lacks_disks: Callable[[], bool],
         growth: ShardGrowth,
         observed: Observed,
         reviews: Reviews,
@@ -76,7 +77,7 @@ class SiteReplication:
             replica=replica, shards=shards, all_shards=all_shards, vault=vault, connect=connect,
             data=data, worker=worker, invite=invite, site_state=site_state, capacity=capacity,
             raise_level=lambda level: administer(UpgradeFinish(level=level)),
-            match_shards=growth.match, locator=locator, missing=missing,
+            match_shards=growth.match, locator=locator, missing=missing, lacks_disks=lacks_disks,
         )  # fmt: skip
         controls = Controls(
             replica=replica, follower=self.follower, announce=replica.note,

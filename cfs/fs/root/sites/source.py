@@ -23,6 +23,7 @@ from cfs.core.meta import commands as shard_commands
 from cfs.core.root import restore_hold, sites, volume_copies
 from cfs.core.root.records import get_counters
 from cfs.core.root.replication import is_paused, read_replication
+from cfs.core.root.settings import read_settings
 from cfs.core.root.sites import SiteRecord, SiteRole, read_site
 from cfs.core.times import past_ms
 from cfs.fs.root.cluster.keys.admission import is_revoked
@@ -218,6 +219,7 @@ class Source:
             rate=rate,
             rolled_back=restore_hold.is_rolled_back(state),
             finds_chunks=True,
+            period_s=read_settings(state).site_period_s,
             may_be_behind=self._replica.may_be_behind(),
         )
         if current is None:
@@ -309,6 +311,7 @@ class Source:
             before = self._site_state.record
             remote: site.Site = await link.call(SITE_STATE, site.GetSite(), timeout_s=WATCH_S)
             self._site_state.observed.peer = remote
+            self._site_state.observed.peer_period_s = remote.period_s
             self.worker.last_error = ""
             if remote.role == SiteRole.WRITES and remote.term > current.term:
                 await self._stop(current.term, remote)

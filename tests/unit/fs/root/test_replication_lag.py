@@ -111,3 +111,17 @@ def test_the_lag_is_a_metric_from_the_first_recovery_point_on():
     assert "\ncfs_site_lag_seconds 60.0\n" in text(**FRESH)
     assert "cfs_site_lag_seconds" not in text()
     assert 'cfs_site_role{role="follows"} 1' in text()
+
+
+@pytest.mark.parametrize(
+    ("role", "peer_period_s", "is_late"),
+    [
+        (SiteRole.WRITES, 3600, False),
+        (SiteRole.WRITES, 600, True),
+        (SiteRole.WRITES, 0, True),
+        (SiteRole.FOLLOWS, 3600, True),
+    ],
+)
+def test_the_period_of_the_secondary_decides_what_is_late(role, peer_period_s, is_late) -> None:
+    state = assess(Observed(peer_period_s=peer_period_s), role=role, moment=7, moment_ms=1)
+    assert bool(replication_lag.notes(state, PERIOD_S)) == is_late

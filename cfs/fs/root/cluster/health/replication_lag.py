@@ -29,6 +29,8 @@ class Observed:
 
     peer: Site | None = None
     """The other site's last report; None while it does not answer."""
+    peer_period_s: float = 0
+    """At a primary: the secondary's last reported period of replication; 0 if it is unknown."""
     trouble: str = ""
     """At a secondary: the error that ended the last replication pass."""
     full: bool = False
@@ -57,6 +59,8 @@ class Replication(msgspec.Struct, frozen=True, kw_only=True):
 
     The data belonged to its current recovery point.
     """
+    peer_period_s: float = 0
+    """At a primary: the secondary's period, which sets the pace; 0 if it is unknown."""
 
     @property
     def secondary(self) -> str:
@@ -90,6 +94,7 @@ def assess(kv: Reader, name: str, now_ms: int, observed: Observed) -> Replicatio
         trouble=secondary.trouble if secondary is not None else "",
         missing_bytes=secondary.missing_bytes if secondary is not None else 0,
         evicted=site.role == SiteRole.FOLLOWS and 0 < site.moment == own.evicted_moment,
+        peer_period_s=observed.peer_period_s if site.role == SiteRole.WRITES else 0,
     )
 
 
@@ -176,7 +181,7 @@ def notes(state: Replication | None, period_s: float) -> tuple[Problem, ...]:
         if state.site.role == SiteRole.WRITES:
             message = f"the initial sync to {state.site.peer} has stopped: {state.trouble}"
         return (Problem(kinds.SITE_LATE, message),) if state.trouble else ()
-    if state.lag_s <= LATE_PERIODS * period_s:
+    if state.lag_s <= LATE_PERIODS * (state.peer_period_s or period_s):
         return ()
     reason = "check that both sites are up and connected (cfs site status at the other site)"
     if state.rate:

@@ -209,6 +209,15 @@ class StatusBuilder:
             addresses=addresses,
         )
 
+    def lacks_disks_for_copies(self) -> bool:
+        """Return whether some class has too few working disks to store data with its redundancy."""
+        cluster_map, state, stored = self._view.map, self._replica.state, self._replica.nodes()
+        stores = survival.stores_of(self.nodes())
+        return any(
+            each.writable_positions() <= each.storage_class.profile.parity
+            for each in supplies(state, cluster_map, cluster_map.placement, stored, stores)
+        )
+
     def _data_state(self, nodes: Iterable[NodeStatus], unreachable: Iterable[int]) -> _DataState:
         cluster_map, state, stored = self._view.map, self._replica.state, self._replica.nodes()
         stores = survival.stores_of(nodes)

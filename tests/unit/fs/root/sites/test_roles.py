@@ -23,11 +23,12 @@ from msgspec.structs import replace
 from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.site import Demote
-from cfs.core.errors import CfsError, Refused, Retryable, Unavailable
+from cfs.core.errors import CfsError, NoSpace, Refused, Retryable, Unavailable
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import commands as shard_commands
 from cfs.core.root import records, restore_hold, rollback, sites
 from cfs.core.root.commands import NoteRollback
+from cfs.core.root.settings import read_settings
 from cfs.core.root.sites import SECRET_FOLLOWS, SITE_KEY, SetSite, SiteRecord, SiteRole, set_site
 from cfs.core.times import FUTURE_MS
 from cfs.fs.root.cluster.keys.rotation import check_no_keys_elsewhere
@@ -498,6 +499,52 @@ def test_a_failback_merges_nothing_from_a_reverted_primary(is_reverted, is_in_do
         advice = "mirror" if is_in_doubt else "--no-merge"
         with pytest.raises(Refused, match=advice) if is_reverted else nullcontext():
             require_mergeable(await b.call("site.state", None), b.site_state.record)
+
+    run(story)
+
+
+@pytest.mark.parametrize("accept_loss", [False, True])
+@pytest.mark.parametrize("has_yielded", [False, True])
+@pytest.mark.parametrize("cause", ["no space", "too few working disks"])
+def test_a_failover_names_the_fault_of_the_secondary(cause, has_yielded, accept_loss) -> None:
+    async def story() -> None:
+        a, b = await pair(Faults())
+        stage_all = b.follower._stage_all
+
+        async def fail(*arguments: Any) -> Any:
+            if has_yielded and a.writes:
+                return await stage_all(*arguments)
+            if cause == "no space":
+                raise NoSpace("full")
+            return await trio.sleep_forever()
+
+        b.follower._stage_all, b.follower._lacks_disks = fail, lambda: True
+        outcome = "a is read-only until" if has_yielded else "a is still the primary"
+        refusal = pytest.raises(Refused, match=f"cannot fail over: b has {cause}.*; {outcome}")
+        with trio.fail_after(60), nullcontext() if accept_loss else refusal:
+            await take_over(b, accept_loss=accept_loss)
+        assert (a.writes, b.writes) == (not has_yielded, accept_loss)
+
+    run(story)
+
+
+@pytest.mark.parametrize(("lacks_disks", "step"), [(True, 0), (True, 1), (False, 0)])
+def test_only_a_pass_that_waits_for_a_disk_blames_the_disks(lacks_disks, step) -> None:
+    async def story() -> None:
+        a, b = await pair(Faults())
+
+        async def copy(*_arguments: Any) -> None:
+            while True:
+                b.site_state.observed.received_bytes += step
+                await trio.sleep(1)
+
+        b.follower._stage_all, b.follower._lacks_disks = copy, lambda: lacks_disks
+        with trio.move_on_after(60):
+            await b.poll()
+        await a.poll()
+        observed = a.site_state.observed
+        assert ("too few working disks" in observed.peer.trouble) == (lacks_disks and not step)
+        assert observed.peer_period_s == read_settings(b.state).site_period_s
 
     run(story)
 
