@@ -61,6 +61,8 @@ CONTENDED_DIRECTORIES = 14
 """From this level, a lookup can return its directory, so that S3 requests need no lease on it."""
 ISSUED_POINTS = 14
 """From this level, a primary records its last recovery point, so its secondary reveals a revert."""
+RETURNING_CLIENTS = 14
+"""From this level, quotas and S3 deletions spare the changes that a silent client has accepted."""
 LOST_PATHS = 13
 """From this level, a mount's recovery log has the handles whose parent has lost its rename."""
 EXACT_HISTORIES = 13

@@ -58,7 +58,7 @@ from cfs.core.api.session import RenewReply as RenewReply
 from cfs.core.api.xattr import GetXattr as GetXattr
 from cfs.core.api.xattr import ListXattr as ListXattr
 from cfs.core.api.xattr import XattrReply as XattrReply
-from cfs.core.levels import LAST_WRITERS, NOTIFICATIONS, WHOLE_FILES, Since
+from cfs.core.levels import LAST_WRITERS, NOTIFICATIONS, RETURNING_CLIENTS, WHOLE_FILES, Since
 
 
 class Lease(enum.IntEnum):
@@ -191,6 +191,8 @@ class Rmdir(Op, frozen=True, kw_only=True, tag="rmdir"):
     request_id: Annotated[bytes, Since(4)] = b""
     volume: Annotated[int, Since(7)] = 0
     """If not 0, this is a volume's root, whose parent is append-only. Only for metadata nodes."""
+    if_unused: Annotated[bool, Since(RETURNING_CLIENTS)] = False
+    """Whether to raise ENOTEMPTY also if a client may return with queued names in the directory."""
 
 
 class Link(Op, frozen=True, kw_only=True, tag="link"):
@@ -279,7 +281,7 @@ class Commit(Op, frozen=True, kw_only=True, tag="commit"):
     `size` is the minimum new size; with None the file grows only to the end of the extents. Gaps
     left by growth become holes. ctime advances to `ctime_ns`, the time of the write, or if that is
     None to `mtime_ns`, which may have been set since. Requires the WRITE lease (otherwise ESTALE).
-    Raises Condemned if a segment may no longer be referenced.
+    Only buffered writes have `ctime_ns`. Raises Condemned if a segment may no longer be referenced.
     """
 
     ino: int

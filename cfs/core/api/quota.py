@@ -3,6 +3,7 @@
 A *domain* is the subject of a quota: a directory tree (identified by its root inode), a user, a
 group or a volume. Space for a file is *charged* (reserved) before a write is accepted. It counts as
 used until it is committed or released, so an accepted write can always be committed.
+`cfs.core.meta.credit` covers the writes of a client that has lost its lease.
 """
 
 from __future__ import annotations

@@ -17,6 +17,7 @@ quota              quota accounting and enforcement
 quota_commands     the quota commands
 usage_changes      the quota usage changes of one batch
 limiting           applies quota caps, reservations and tree marks
+credit             the excess over a quota that a returning client may store
 needs              predicts the quota that a batch lacks
 estimates          quota estimates for each operation type
 totals             quota usage queries and recounts

@@ -13,6 +13,7 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     RevokeLeases       Done            take leases from a silent session, which stays open
     RevokeLocks        Done            take its locks on one file too
     RecordChanges      Done            record the changes of inodes that it is about to lose
+    GrantCredit        Done            let it exceed quotas by what it has accepted under them
     ParkSession        Done            record a long silence, so that no leader waits for a session
     ResumeSession      Done            record that the session's client is back
     Replay             Done            apply a client's journalled writes to their file
@@ -208,6 +209,8 @@ class Empty(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="emp
     ino: int
     thrown_from: tuple[int, bytes] = (0, b"")
     """The parent and name of the removed directory, recorded in the trash."""
+    if_unused: Annotated[bool, levels.Since(levels.RETURNING_CLIENTS)] = False
+    """See `Rmdir.if_unused`."""
 
 
 class PinParent(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="stay"):
@@ -331,6 +334,18 @@ class RecordChanges(
     inos: tuple[int, ...]
     is_exact: Annotated[bool, levels.Since(levels.EXACT_HISTORIES)] = False
     """See `History.is_exact`."""
+
+
+class GrantCredit(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="credit"):
+    """Keep quotas from refusing a session's accepted changes when it returns; see `credit`.
+
+    It precedes, in the same entry, the loss of the WRITE leases on `inos`, or of all if None.
+    """
+
+    LEVEL: ClassVar[int] = levels.RETURNING_CLIENTS
+
+    session: int
+    inos: tuple[int, ...] | None = None
 
 
 class ParkSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="park"):
@@ -558,6 +573,7 @@ Command: TypeAlias = (
     | RevokeLeases
     | RevokeLocks
     | RecordChanges
+    | GrantCredit
     | ParkSession
     | ResumeSession
     | Replay

@@ -18,7 +18,7 @@ from cfs.core.api.meta import Attr
 from cfs.core.api.quota import UNLIMITED, Charge
 from cfs.core.errors import FsError, Refused
 from cfs.core.ids import ALL_VOLUMES
-from cfs.core.meta import files, keys, leases, locks, quota
+from cfs.core.meta import credit, files, keys, leases, locks, quota
 from cfs.core.meta.commands import MakeInode
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.quota_commands import KEEP, Cap, MarkTree, Recount, SetCaps
@@ -62,7 +62,12 @@ def set_caps(draft: Draft, command: SetCaps) -> Capped:
         state.limits = max(state.limits, command.version)
     rows: list[CappedRow] = []
     for cap in command.caps:
-        usage = _capped(draft.usage_changes.usage(cap.domain), cap)
+        before = draft.usage_changes.usage(cap.domain)
+        usage = _capped(before, cap)
+        if not quota.is_limited(usage):
+            usage = replace(usage, credit=None)
+        elif command.epoch and not quota.is_limited(before):  # without a freeze, it is unused
+            usage = replace(usage, credit=credit.of_new_limit(draft))
         draft.usage_changes.set_usage(cap.domain, usage)
         rows.append(
             CappedRow(

@@ -19,6 +19,7 @@ Without a history, every change of the inode counts as a conflict.
 
 from __future__ import annotations
 
+import errno
 import stat
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -45,7 +46,7 @@ from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import access, acl, change, keys, leases
 from cfs.core.meta.commands import RecordChanges
 from cfs.core.meta.draft import Draft
-from cfs.core.meta.records import INODE, LOST_DELEGATIONS, History, Inode, LostDelegations
+from cfs.core.meta.records import INODE, LOST_DELEGATIONS, SESSION, History, Inode, LostDelegations
 from cfs.core.meta.results import Done
 
 CHANGES_MAX = 16_384
@@ -134,6 +135,14 @@ def removed(draft: Draft, parent: int, name: bytes, session: int = 0) -> None:
     before = _histories(draft, parent)
     if before and (after := _extended(before, session, (name,))) != before:
         _store(draft, parent, after)
+
+
+def check_unused(kv: Reader, ino: int) -> None:
+    """Raise ENOTEMPTY if an open session has lost a directory, and may have queued names in it."""
+    for history in _histories(kv, ino):
+        value = kv.get(keys.session(history.session))
+        if value is not None and SESSION.decode(value).open:
+            raise FsError(errno.ENOTEMPTY, f"directory {ino} may have entries that are not stored")
 
 
 def is_unaffected(

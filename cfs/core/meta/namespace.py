@@ -17,9 +17,11 @@ from cfs.core.errors import FsError
 from cfs.core.meta import (
     access,
     change,
+    credit,
     leases,
     links,
     locks,
+    lost_delegations,
     protection,
     quota,
     reservations,
@@ -150,6 +152,8 @@ def rmdir(draft: Draft, _session: int, op: Rmdir) -> tuple[Attr, ...]:
     protection.check_entries(op.parent, parent, removes=not op.volume)
     protection.check_names(draft, slot.ino, -1)
     check_empty(removed, slot.ino)
+    if op.if_unused:
+        lost_delegations.check_unused(draft, slot.ino)
     locks.check_removable(draft, slot.ino)
     remove_entry(draft, op.parent, op.name)
     attr = links.change_links(draft, slot.ino, -1, now=now)
@@ -176,10 +180,10 @@ def link(draft: Draft, _session: int, op: Link) -> tuple[Attr, ...]:
     locks.check_ino_free(draft, op.ino)
     volumes.check_same(inode, parent, op.ino)
     if inode.project != parent.project:
-        if inode.nlink:
+        if not inode.nlink:  # an inode without links is not bound to a quota tree
+            draft.set_inode(op.ino, msgspec.structs.replace(inode, project=parent.project))
+        elif not credit.change_tree(draft, op.ino, None, parent):
             raise quota.cross_tree_error(op.ino)
-        # an inode without links is not bound to a quota tree
-        draft.set_inode(op.ino, msgspec.structs.replace(inode, project=parent.project))
     set_entry(draft, op.parent, op.name, op.ino, stat.S_IFMT(inode.mode))
     attr = links.change_links(draft, op.ino, 1, now=now)
     return attr, links.change_entries(draft, op.parent, entries=1, subdirectories=0, now=now)

@@ -8,8 +8,8 @@ trash do not count; unlinked but open ones do.
 Usage is derived from the inodes that an operation changes when its draft is committed, so it is
 exact by construction. A shard knows only its own share (`cap`) of each limit. The shares never add
 up to more than the limit, so a shard never has to consult another. A client operation that would
-exceed a cap fails atomically with EDQUOT. Directory entries are counted but never refused, because
-the inode limit bounds them.
+exceed a cap fails atomically with EDQUOT, unless `credit` covers it. Directory entries are counted
+but never refused, because the inode limit bounds them.
 
 Inodes numbered above `State.counted` are not counted yet: shards that predate quotas count their
 inodes incrementally.
@@ -163,8 +163,10 @@ def _lowered(cap: int, share: int, taken: int) -> tuple[int, int]:
     return cap, share if cap > share else -1
 
 
-def check(usage_of: Callable[[Domain], Usage], sums: Sums, promised: Mapping[Domain, int]) -> None:
-    """Raise EDQUOT if a change would exceed a quota limit."""
+def excesses(
+    usage_of: Callable[[Domain], Usage], sums: Sums, promised: Mapping[Domain, int]
+) -> Iterator[tuple[Domain, int, int]]:
+    """Yield each domain whose cap a change would exceed, with the bytes and inodes beyond it."""
     differences = spread(sums)
     for domain in {**differences, **promised}:
         current = usage_of(domain)
@@ -173,10 +175,10 @@ def check(usage_of: Callable[[Domain], Usage], sums: Sums, promised: Mapping[Dom
         delta = differences.get(domain, [0, 0, 0, 0])
         bytes_left, inodes_left = remaining(current)
         inodes = delta[2] + promised.get(domain, 0)
-        if delta[3] > 0 > bytes_left - delta[0] - delta[1]:
-            raise exceeded(domain, "bytes")
-        if inodes > 0 > inodes_left - inodes:
-            raise exceeded(domain, "inodes")
+        excess_bytes = max(0, min(delta[3], delta[0] + delta[1] - bytes_left))
+        excess_inodes = max(0, min(inodes, inodes - inodes_left))
+        if excess_bytes or excess_inodes:
+            yield domain, excess_bytes, excess_inodes
 
 
 def exceeded(domain: Domain, what: str) -> FsError:
@@ -232,6 +234,13 @@ def _add(sums: Sums, owners: Owners, inode: Inode, sign: int) -> list[int]:
     if inode.mode & _KIND != _DIRECTORY:
         delta[3] += sign * (size + held)
     return delta
+
+
+def reserved(inode: Inode) -> dict[Domain, int]:
+    """Return the bytes that a file has reserved beyond its size, by domain."""
+    sums: Sums = {}
+    _add_usage(sums, inode, 1)
+    return {domain: delta[1] for domain, delta in spread(sums).items() if delta[1]}
 
 
 def count_all(inodes: Iterable[Inode]) -> dict[Domain, tuple[int, int]]:

@@ -220,6 +220,8 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     """The files whose locks were revoked, until the client has acknowledged that."""
     of_gateway: Annotated[bool, levels.Since(levels.NOTIFICATIONS)] = False
     """Whether the client is a gateway, whose own clients go on elsewhere while it is silent."""
+    first_loss: Annotated[int, levels.Since(levels.RETURNING_CLIENTS)] = 0
+    """One above `State.limits` when it first lost a WRITE lease, or 0; see `credit`."""
 
 
 class Holder(msgspec.Struct, frozen=True, array_like=True):
@@ -397,6 +399,17 @@ class IndexState(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Whether a name index orders its names as percent-encoded S3 keys."""
 
 
+class Credit(msgspec.Struct, frozen=True, array_like=True):
+    """The amounts by which returning clients may still exceed a domain's caps; see `credit`."""
+
+    revoked: int = 0
+    """The bytes of revoked reservations."""
+    version: int = 0
+    """The `State.limits` of the first limit. The rest is for sessions with earlier losses."""
+    bytes: int = 0
+    inodes: int = 0
+
+
 class Usage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The usage of a tree, user or group in this shard, and its caps (-1 means unlimited)."""
 
@@ -411,6 +424,7 @@ class Usage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     share_bytes: int = -1
     share_inodes: int = -1
     """The lower quota limits that this shard adopts as its usage falls; -1 if already adopted."""
+    credit: Annotated[Credit | None, levels.Since(levels.RETURNING_CLIENTS)] = None
 
 
 class State(msgspec.Struct, array_like=True, kw_only=True):

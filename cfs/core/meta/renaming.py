@@ -14,7 +14,7 @@ import stat
 from cfs.core.api.meta import Attr, Rename
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
-from cfs.core.meta import access, links, locks, protection, quota, work
+from cfs.core.meta import access, credit, links, locks, protection, quota, work
 from cfs.core.meta.draft import Draft, cross_shard
 from cfs.core.meta.entries import NAME_BYTES_MAX, RESERVED, find, remove_entry, require, set_entry
 from cfs.core.meta.namespace import check_empty, check_same, exists
@@ -84,7 +84,8 @@ def _move(
     crosses = op.parent != op.new_parent
     links.local(draft, source.ino)
     _check_allowed(draft, op, source, target)
-    if crosses:
+    parents = draft.inode(op.parent), draft.inode(op.new_parent)
+    if crosses and not credit.change_tree(draft, source.ino, *parents):
         _check_tree(draft, source.ino, op.parent, op.new_parent)
     if is_directory and crosses:
         _check_ancestry(draft, source.ino, op.parent, op.new_parent)

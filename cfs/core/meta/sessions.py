@@ -25,6 +25,7 @@ from msgspec.structs import replace
 
 from cfs.core.api.meta import (
     Acquire,
+    Commit,
     OpResult,
     ReserveInos,
 )
@@ -39,6 +40,7 @@ from cfs.core.errors import (
 from cfs.core.kv import Reader
 from cfs.core.levels import Newer
 from cfs.core.meta import (
+    credit,
     file_locks,
     keys,
     last_writer,
@@ -55,6 +57,7 @@ from cfs.core.meta.commands import (
     DropLeases,
     ExpireSession,
     ForgetSession,
+    GrantCredit,
     OpenSession,
     ParkSession,
     Refuse,
@@ -126,6 +129,8 @@ def _run(draft: Draft, command: ClientOps) -> list[OpResult]:
             continue
         try:
             work.check_left(draft)
+            if session.first_loss and (command.chained or _is_buffered(op)):
+                draft.usage_changes.first_loss = session.first_loss
             result = _apply(draft, command.session, seq, op)
         except Retryable as error:
             draft.rollback()
@@ -144,6 +149,11 @@ def _run(draft: Draft, command: ClientOps) -> list[OpResult]:
         draft.put(keys.session(command.session), SESSION.encode(after, draft.state.epoch))
         draft.commit(changed=False)
     return results
+
+
+def _is_buffered(op: ClientOp) -> bool:
+    """Return whether an operation commits earlier writes, unlike an `fallocate` or a clone."""
+    return type(op) is Commit and op.ctime_ns is not None
 
 
 def is_open(kv: Reader, session_id: int, seq: int) -> bool:
@@ -179,6 +189,29 @@ def drop_leases(draft: Draft, command: DropLeases | RevokeLeases) -> Done:
     for ino in command.inos:
         if leases.holder(draft, ino) == command.session:
             leases.revoke(draft, command.session, ino)
+    return Done()
+
+
+def grant_credit(draft: Draft, command: GrantCredit) -> Done:
+    """Record that a session may return with changes under the leases that it is about to lose.
+
+    A client without a grace period has acknowledged none, and a suspended lease covers none.
+    """
+    owner, inos = command.session, command.inos
+    session = find(draft, owner)
+    if session is None or session.no_grace:
+        return Done()
+    held = leases.held_by(draft, owner) if inos is None else dict.fromkeys(inos)
+    lost = [
+        ino
+        for ino in held
+        if leases.holder(draft, ino) == owner and not leases.is_suspended(draft, owner, ino)
+    ]
+    if lost and not session.first_loss:
+        _store(draft, owner, replace(session, first_loss=draft.state.limits + 1))
+    for ino in lost if draft.state.limits else ():
+        if (inode := draft.find(ino)) is not None:
+            credit.add_reservation(draft, inode)
     return Done()
 
 

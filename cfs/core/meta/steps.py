@@ -67,10 +67,7 @@ def check(draft: Draft, step: Step) -> None:
         case Adjust():
             _check_adjust(draft, step)
         case Empty():
-            removed = links.directory(draft, step.ino)
-            protection.check_names(draft, step.ino, -1)
-            namespace.check_empty(removed, step.ino)
-            locks.check_removable(draft, step.ino)
+            _check_empty(draft, step)
         case PinParent():
             _check_pin_parent(draft, step)
         case RenameLock():
@@ -177,6 +174,15 @@ def _move_to_trash(draft: Draft, step: Adjust | Empty) -> None:
     parent, name = step.thrown_from
     if parent:
         trash.move_to_trash(draft, step.ino, parent, name)
+
+
+def _check_empty(draft: Draft, step: Empty) -> None:
+    removed = links.directory(draft, step.ino)
+    protection.check_names(draft, step.ino, -1)
+    namespace.check_empty(removed, step.ino)
+    if step.if_unused:
+        lost_delegations.check_unused(draft, step.ino)
+    locks.check_removable(draft, step.ino)
 
 
 def _check_attach(draft: Draft, step: Attach) -> None:

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from cfs.core.api.quota import Domain
 from cfs.core.kv import Writer
-from cfs.core.meta import keys, quota
-from cfs.core.meta.records import USAGE, Inode, Usage
+from cfs.core.meta import credit, keys, quota
+from cfs.core.meta.records import USAGE, Credit, Inode, Usage
 
 if TYPE_CHECKING:
     from cfs.core.meta.draft import Draft
@@ -31,16 +31,23 @@ class UsageChanges:
     def __init__(self, kv: Writer) -> None:
         self.enforced = False
         """Whether the current operation is refused if it would exceed a quota."""
+        self.first_loss = 0
+        """`Session.first_loss`, if the client has acknowledged the current operation."""
         self._kv = kv
         self._usages: dict[Domain, Usage] = {}
         self._uses: quota.Sums = {}
         self._promised: dict[Domain, int] = {}
+        self._credits: dict[Domain, Credit] = {}
 
     def evaluate(self, draft: Draft, changed: Mapping[int, Inode | None]) -> quota.Sums:
         """Return an operation's usage changes. Raises EDQUOT if they exceed an enforced cap."""
         uses = quota.count(draft, changed)
         if self.enforced and draft.state.limits and (uses or self._promised):
-            quota.check(self.usage, uses, self._promised)
+            for domain, size, inodes in quota.excesses(self.usage, uses, self._promised):
+                left = credit.spend(self.usage(domain).credit, self.first_loss, size, inodes)
+                if left is None:
+                    raise quota.exceeded(domain, "bytes" if size else "inodes")
+                self._credits[domain] = left
         if uses and self.enforced and draft.state.unrecorded:  # so the shard is at level 7
             self._check_range(uses)
         return uses
@@ -63,7 +70,10 @@ class UsageChanges:
             else:
                 for at, number in enumerate(delta):
                     total[at] += number
-        self.enforced = False
+        self.enforced, self.first_loss = False, 0
+        while self._credits:
+            domain, left = self._credits.popitem()
+            self.set_usage(domain, replace(self.usage(domain), credit=left))
         if self._promised:
             for domain, inodes in self._promised.items():
                 usage = self.usage(domain)
@@ -74,7 +84,8 @@ class UsageChanges:
     def forget(self) -> None:
         """Discard a failed metadata operation's quota reservations, ready for the next one."""
         self._promised.clear()
-        self.enforced = False
+        self._credits.clear()
+        self.enforced, self.first_loss = False, 0
 
     def usage(self, domain: Domain) -> Usage:
         """Return the quota usage of a tree, user or group before the current operation."""

@@ -425,12 +425,15 @@ class Files:
         ino: int = 0,
         caller: Caller | None = None,
         request_id: bytes = b"",
+        if_unused: bool = False,
     ) -> None:
         """Remove an empty directory; raise ESTALE unless it is the inode `ino`, if that is given.
 
-        See `annexes` for one that holds only hidden S3 state.
+        See `annexes` for one that holds only hidden S3 state, and `Rmdir` for `if_unused`.
         """
-        await self._names.rmdir(parent, name, ino=ino, caller=caller, request_id=request_id)
+        await self._names.rmdir(
+            parent, name, ino=ino, caller=caller, request_id=request_id, if_unused=if_unused
+        )
 
     def try_rmdir(self, parent: int, name: bytes, *, caller: Caller | None = None) -> bool | None:
         """Remove an empty directory if that needs no waiting; return True on success."""

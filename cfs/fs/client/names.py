@@ -838,18 +838,20 @@ class Names:
         ino: int = 0,
         caller: Caller | None = None,
         request_id: bytes = b"",
+        if_unused: bool = False,
     ) -> None:
         """Remove an empty directory.
 
         See `annexes` for one that holds only hidden S3 state.
         """
         self.annexes.check_name(name)
+        if_unused = if_unused and self.client.router.level() >= levels.RETURNING_CLIENTS
         try:
-            await self._rmdir(parent, name, caller, request_id, ino)
+            await self._rmdir(parent, name, caller, request_id, ino, if_unused=if_unused)
         except FsError as error:
             if not await self._emptied(error, parent, name, caller):
                 raise
-            await self._rmdir(parent, name, caller, request_id, ino)
+            await self._rmdir(parent, name, caller, request_id, ino, if_unused=if_unused)
 
     async def _emptied(
         self, error: FsError, parent: int, name: bytes, caller: Caller | None
@@ -873,14 +875,28 @@ class Names:
         )
 
     async def _rmdir(
-        self, parent: int, name: bytes, caller: Caller | None, request_id: bytes = b"", ino: int = 0
+        self,
+        parent: int,
+        name: bytes,
+        caller: Caller | None,
+        request_id: bytes = b"",
+        ino: int = 0,
+        *,
+        if_unused: bool = False,
     ) -> None:
         if is_trash(parent):
             await self._snapshots.trash_at(parent).purge(name)
             return
         check_not_snapshot(parent)
-        op = meta.Rmdir(parent=parent, name=name, ino=ino, caller=caller, request_id=request_id)
-        if await self.client.local.rmdir(op, self.client.deadline()):
+        op = meta.Rmdir(
+            parent=parent,
+            name=name,
+            ino=ino,
+            caller=caller,
+            request_id=request_id,
+            if_unused=if_unused,
+        )
+        if not if_unused and await self.client.local.rmdir(op, self.client.deadline()):
             return
         await self.client.ordering.before_removal(0, self.client.deadline())
         await self._find(parent, name)  # identifies the directory, to block local creates in it

@@ -9,7 +9,7 @@ quota, new inodes are created synchronously, so the shard can refuse them immedi
 Each shard reports its limited quota domains (`GetLimits`) once per version, and every mutation
 reply carries the current version. A limit takes effect only while no client holds a WRITE lease,
 and leases are granted in mutation replies. So under any lease the last version seen is recent
-enough.
+enough. `cfs.core.meta.credit` covers the changes that outlive their lease.
 """
 
 from __future__ import annotations

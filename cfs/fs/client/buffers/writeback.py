@@ -22,6 +22,7 @@ from contextlib import ExitStack
 from functools import partial
 
 import trio
+from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api import meta
@@ -291,7 +292,7 @@ class Writeback:
             if self._put_back(file, error):
                 return
             raise
-        self._committed(file, new, attr)
+        self._committed(file, list(waiting.op.extents), attr)
 
     async def _stream(
         self, file: File, deadline: float, *, until: int | None, avoid: tuple[bytes, ...]
@@ -402,8 +403,14 @@ class Writeback:
         attr = file.inode.attr
         if chained and attr is not None and self._router.level() >= levels.SILENT_SESSIONS:
             waiting.reclaim = Reclaim(attr.version, partial(self._has_kept_locks, file))
+        if chained:
+            waiting.reencrypt = partial(self._reencrypted, file, commit)
         file.commit = CommitState.CHAINED if chained else CommitState.QUEUED
         return waiting
+
+    def _reencrypted(self, file: File, commit: meta.Commit) -> meta.Commit:
+        assert file.flushing is not None
+        return replace(commit, extents=tuple(self._inline(file, file.flushing)))
 
     async def _has_kept_locks(self, file: File) -> bool:
         """Return whether the locks of a file's dirty data allow storing it under a new lease."""

@@ -21,7 +21,8 @@ An operation may outlive the leases under which it was acknowledged. It carries 
 inodes, so the shard refuses it if it conflicts with another client's change. All later operations
 from before the loss then fail too, so that a prefix remains, as after a crash; a commit only with
 a change on which its data may build. A commit needs the lease itself, so it is sent again behind an
-`Acquire` that carries the file's version (`Reclaim`).
+`Acquire` that carries the file's version (`Reclaim`). One whose key was retired meanwhile is
+encrypted again, and keeps its place too.
 
 A chained operation that is cancelled in flight may have been stored. The lane then sends an empty
 operation under its number, which returns the stored reply or keeps a late copy from taking effect.
@@ -46,6 +47,7 @@ import trio
 from cfs.core.api import meta
 from cfs.core.errors import (
     CfsError,
+    Condemned,
     DeadlineExceeded,
     FsError,
     Locked,
@@ -164,6 +166,7 @@ class PendingOp:
         "op",
         "program",
         "reclaim",
+        "reencrypt",
         "result",
         "sets_only_times",
         "size",
@@ -202,6 +205,8 @@ class PendingOp:
         """The versions of those inodes before the operation; see `meta.Mutate`."""
         self.user: meta.Caller | None = None
         self.reclaim: Reclaim | None = None
+        self.reencrypt: Callable[[], meta.Commit] | None = None
+        """For a chained commit, returns its replacement under the present key."""
         self.log_key = 0
         """The key in the `QueueLog`, or 0."""
         self.done = trio.Event()
@@ -594,6 +599,7 @@ class Lane:
         done, step = 0, len(batch)
         skipped: list[PendingOp] = []
         stale: PendingOp | None = None
+        retired: PendingOp | None = None
         while done < len(batch):
             part = batch[done : done + step]
             try:
@@ -615,8 +621,11 @@ class Lane:
                 reclaims = is_last_part and _may_reclaim(waiting, result)
                 # The replay of the operations ahead of this one outdates the request's versions.
                 follows_replay = is_early and is_last_part and waiting is not part[0]
-                if result.error == SKIPPED or reclaims or (follows_replay and _is_stale(result)):
+                is_outdated = follows_replay and _is_stale(result)
+                reencrypts = is_last_part and _may_reencrypt(waiting, result)
+                if result.error == SKIPPED or reclaims or is_outdated or reencrypts:
                     stale = waiting if reclaims else stale
+                    retired = waiting if reencrypts else retired
                     skipped.append(waiting)
                     continue
                 waiting.at, waiting.result, waiting.error = reply.at, result, None
@@ -628,10 +637,17 @@ class Lane:
                 pause_s = PAUSE_MIN_S if done > before else min(PAUSE_MAX_S, pause_s * 2)
                 await trio.sleep(pause_s)
         if skipped:
-            await self._requeue(skipped, stale)
+            await self._requeue(skipped, stale, retired)
 
-    async def _requeue(self, skipped: list[PendingOp], stale: PendingOp | None) -> None:
-        """Put operations back; `stale` is the first of them if it is a commit without its lease."""
+    async def _requeue(
+        self, skipped: list[PendingOp], stale: PendingOp | None, retired: PendingOp | None
+    ) -> None:
+        """Put operations back; the first may be a commit that the shard has refused.
+
+        That commit is `stale` if it lacks its lease, and `retired` if its key is.
+        """
+        if retired is not None:
+            await _reencrypt(retired)
         ahead = [] if stale is None else await _reclaiming(stale)
         self._queue.extendleft(reversed([*ahead, *skipped]))
         self._urgent = True
@@ -745,6 +761,20 @@ async def _check_sendable(part: list[PendingOp]) -> None:
 def _may_reclaim(waiting: PendingOp, result: meta.OpResult) -> bool:
     """Return whether a commit was refused for lack of its lease, for the first time."""
     return waiting.reclaim is not None and waiting.error is None and _is_stale(result)
+
+
+def _may_reencrypt(waiting: PendingOp, result: meta.OpResult) -> bool:
+    """Return whether a chained commit was refused for its retired key."""
+    is_condemned = result.error is not None and result.error[0] == Condemned.code
+    is_wanted = waiting.error is None and not waiting.abandoned
+    return is_condemned and is_wanted and waiting.reencrypt is not None
+
+
+async def _reencrypt(commit: PendingOp) -> None:
+    """Encrypt a commit's data again, after a pause in which the client may get the new key."""
+    await trio.sleep(PAUSE_MAX_S)
+    if commit.reencrypt is not None and not commit.abandoned:  # or its flush has ended
+        commit.op = commit.reencrypt()
 
 
 def _is_stale(result: meta.OpResult) -> bool:

@@ -176,6 +176,8 @@ class Revocations:
             exact = self._level() >= levels.EXACT_HISTORIES
             begin = commands.RecordChanges(session=session, inos=tuple(inos), is_exact=exact)
             batch.insert(0, begin)
+        if inos and self._level() >= levels.RETURNING_CLIENTS:
+            batch.insert(0, commands.GrantCredit(session=session, inos=tuple(inos)))
         with self._deciding(session):
             if entry is not None:
                 self._table.lapse(entry, inos)
@@ -205,7 +207,9 @@ class Revocations:
 
         await run_all(settle_one, sorted(sessions))
 
-    async def expire(self, session: int, *, when_untrusted: bool = False) -> None:
+    async def expire(
+        self, session: int, *, when_untrusted: bool = False, may_return: bool = True
+    ) -> None:
         """End a session, with all its leases, pins and locks. Raises Retryable.
 
         `when_untrusted` first waits until the client must have stopped trusting its leases.
@@ -217,7 +221,10 @@ class Revocations:
                 if when_untrusted:
                     await trio.sleep_until(entry.trusted_until())
             LOG.info("session_expire", shard=self._shard, session=session)
-            await self._propose(commands.ExpireSession(session=session))
+            batch: list[commands.Command] = [commands.ExpireSession(session=session)]
+            if may_return and self._level() >= levels.RETURNING_CLIENTS:
+                batch.insert(0, commands.GrantCredit(session=session))
+            await self._propose(*batch)
             was_absent = session in self._table.absent
             if self._table.forget(session) or was_absent:
                 self._on_unpinned()
@@ -227,7 +234,7 @@ class Revocations:
     async def end(self, session: int) -> None:
         """Expire a session that its client closed; on failure it times out later."""
         with contextlib.suppress(Retryable):
-            await self.expire(session)
+            await self.expire(session, may_return=False)
 
     async def concluded(self, session: int) -> None:
         """Wait until the state shows every revocation and expiry of a session. Raises Retryable."""

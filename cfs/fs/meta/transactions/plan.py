@@ -173,7 +173,8 @@ async def _plan_rmdir(space: Namespace, op: meta.Rmdir) -> Plan:
     check_same(entry.ino, op.ino, op.name)
     await _check_removal(space, op, entry.ino)
     result = Plan()
-    result.add(entry.ino, Empty(ino=entry.ino, thrown_from=(op.parent, op.name)))
+    lost = (op.parent, op.name)
+    result.add(entry.ino, Empty(ino=entry.ino, thrown_from=lost, if_unused=op.if_unused))
     detach = Detach(parent=op.parent, name=op.name, ino=entry.ino, of_volume=bool(op.volume))
     result.add(op.parent, detach)
     return result

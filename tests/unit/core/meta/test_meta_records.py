@@ -177,6 +177,18 @@ RECORDS = {
         ),
         "92059194ae7265636f72645f6368616e676573079109c3",
     ),
+    "grant credit": (
+        commands.encode_batch(commands.Batch(5, (commands.GrantCredit(session=7, inos=(9,)),))),
+        "92059193a6637265646974079109",
+    ),
+    "usage with credit": (
+        records.USAGE.encode(records.Usage(cap_bytes=9, credit=records.Credit(1, 2, 3, 4)), 0),
+        "0100000000990000000009ffffff9401020304",
+    ),
+    "session after a loss": (
+        records.SESSION.encode(records.Session("a", True, 1, 2, 3, first_loss=4), 0),
+        "01000000009da161c30102030090c2009090c204",
+    ),
     "count": (records.COUNT.encode(records.Count(3), 0), "01000000009103"),
     "session": (
         records.SESSION.encode(records.Session("n", True, 1, 2, 3), 0),

@@ -25,6 +25,7 @@ from cfs.core.meta.commands import (
     ClientOp,
     Detach,
     Empty,
+    ExpireSession,
     MakeInode,
     PinParent,
     Reclaim,
@@ -327,6 +328,21 @@ def test_moving_a_directory_across_shards_and_back() -> None:
     assert (attr.nlink, attr.size) == (3, 1)
     check(world)
     assert read.attr(world.kvs[0], near).parent == far
+
+
+def test_a_lost_directory_is_in_use_until_its_session_ends() -> None:
+    world = World(2)
+    far = remote_directory(world)
+    world.op(Acquire(ino=far), shard=1)
+    world.one(1, RecordChanges(session=SESSION, inos=(far,)))
+    world.one(1, RevokeLeases(session=SESSION, inos=(far,)))
+    with pytest.raises(FsError) as refusal:
+        prepare(world, 1, Empty(ino=far, if_unused=True))
+    assert refusal.value.errno == errno.ENOTEMPTY
+    prepared = prepare(world, 1, Empty(ino=far))
+    world.one(1, TxnFinish(txid=TX, commit=False, token=prepared.token))
+    world.one(1, ExpireSession(session=SESSION))
+    prepare(world, 1, Empty(ino=far, if_unused=True), txid=TY)
 
 
 @pytest.mark.parametrize("is_exact", [False, True])

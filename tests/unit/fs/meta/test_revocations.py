@@ -10,7 +10,7 @@ import trio.testing
 from cfs.core import levels
 from cfs.core.api.meta import Lease
 from cfs.core.errors import SessionExpired, SessionUnknown
-from cfs.core.meta.commands import RecordChanges
+from cfs.core.meta.commands import ExpireSession, GrantCredit, RecordChanges
 from cfs.fs.meta.leases.leases import TERM_MS, LeaseTable
 from cfs.fs.meta.leases.revocations import Revocations
 
@@ -76,10 +76,22 @@ def test_changes_are_recorded_from_the_entry_that_revokes_an_inode(level, is_exa
         leader.table.begin_recall(SESSION, INO)
         await leader.revocations.revoke(SESSION, (INO,))
         await leader.revocations.revoke(SESSION, ())
-        assert [list(entry[1:-1]) for entry in leader.log] == [
-            [RecordChanges(session=SESSION, inos=(INO,), is_exact=exact) for exact in is_exact],
-            [],
-        ]
+        ahead = [RecordChanges(session=SESSION, inos=(INO,), is_exact=exact) for exact in is_exact]
+        if level >= levels.RETURNING_CLIENTS:
+            ahead.insert(0, GrantCredit(session=SESSION, inos=(INO,)))
+        assert [list(entry[1:-1]) for entry in leader.log] == [ahead, []]
+
+    run(test, level)
+
+
+@pytest.mark.parametrize("level", [levels.RETURNING_CLIENTS - 1, levels.newest()])
+def test_a_session_that_its_client_ends_gets_no_credit(level):
+    async def test(leader):
+        await leader.revocations.expire(SESSION)
+        await leader.revocations.end(SESSION)
+        expire = ExpireSession(session=SESSION)
+        credit = [GrantCredit(session=SESSION)] * (level >= levels.RETURNING_CLIENTS)
+        assert [list(entry[1:]) for entry in leader.log] == [[*credit, expire], [expire]]
 
     run(test, level)
 

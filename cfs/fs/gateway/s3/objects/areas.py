@@ -145,6 +145,6 @@ class Areas:
             if attr is None:
                 continue
             if not await routes.is_vacant(attr) or not await routes.try_rmdir(
-                dentry, area.principal
+                dentry, area.principal, is_hidden=True
             ):
                 return

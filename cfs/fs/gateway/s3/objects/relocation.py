@@ -119,7 +119,7 @@ class Relocation:
                 await self.rename(
                     area, DirEntry(attr.ino, name), inner, DirEntry(existing.ino, name)
                 )
-            await self._tree.try_rmdir(source, area.principal)
+            await self._tree.try_rmdir(source, area.principal, is_hidden=True)
         else:
             if attr.nlink > 1 and not stat.S_ISDIR(attr.mode):
                 with suppress_errno(

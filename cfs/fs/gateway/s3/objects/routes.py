@@ -358,10 +358,17 @@ class Routes:
         except FsError:
             return False  # the directory was removed
 
-    async def try_rmdir(self, dentry: DirEntry, principal: Principal, ino: int = 0) -> bool:
-        """Remove a directory; return False if it is not empty, not `ino` or not permitted."""
+    async def try_rmdir(
+        self, dentry: DirEntry, principal: Principal, ino: int = 0, *, is_hidden: bool = False
+    ) -> bool:
+        """Remove a directory; return False if it is not empty, not `ino` or not permitted.
+
+        A directory that mounts can see also stays if a silent one may have written into it.
+        """
         try:
-            await self.files.rmdir(*dentry, ino=ino, caller=principal.caller)
+            await self.files.rmdir(
+                *dentry, ino=ino, caller=principal.caller, if_unused=not is_hidden
+            )
         except FsError:
             return False
         return True

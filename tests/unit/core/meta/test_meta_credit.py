@@ -1,0 +1,172 @@
+"""A returning client exceeds a quota only by what the shard's own records allow."""
+
+import errno
+
+import pytest
+
+from cfs.core.api.meta import Acquire, Commit, Create, Link, Rename, SetAttr, SuspendLeases
+from cfs.core.api.quota import TREE, UNLIMITED, USER, Charge, Domain
+from cfs.core.errors import from_wire
+from cfs.core.ids import ROOT_INO
+from cfs.core.meta import credit, quota, read
+from cfs.core.meta.commands import (
+    ClientOps,
+    ExpireSession,
+    GrantCredit,
+    MarkTree,
+    OpenSession,
+    RevokeLeases,
+    SetCaps,
+)
+from cfs.core.meta.quota_commands import Cap
+from tests.model.shard_world import DIR, REG, SESSION, World, check
+
+ALICE = Domain(USER, 1000)
+OTHER = SESSION + 1
+
+
+class Shard(World):
+    def __init__(self):
+        super().__init__()
+        self.one(0, OpenSession(session=OTHER))
+        self.version = self.names = 0
+
+    def new(self, parent=ROOT_INO, mode=REG):
+        self.names += 1
+        name = b"%d" % self.names
+        return Create(parent=parent, name=name, mode=mode | 0o755, uid=1000, gid=1, lease=2)
+
+    def make(self, session=SESSION, **fields):
+        return self.op(self.new(**fields), session=session)[0].ino
+
+    def limit(self, size, inodes=UNLIMITED, domain=ALICE, *, freezes=True):
+        self.version += 1
+        caps = (Cap(domain=domain, bytes=size, inodes=inodes),)
+        self.one(0, SetCaps(term=1, caps=caps, version=self.version, epoch=int(freezes)))
+
+    def revoke(self, ino, session=SESSION):
+        inos = (ino,)
+        self.apply(
+            0, GrantCredit(session=session, inos=inos), RevokeLeases(session=session, inos=inos)
+        )
+
+    def errno_of(self, op, session=SESSION, *, chained=True):
+        seq = self.seqs[0, session] = self.seqs[0, session] + 1
+        command = ClientOps(session=session, first_seq=seq, acked=seq, ops=(op,), chained=chained)
+        (result,) = self.one(0, command)
+        check(self)
+        return result.error and from_wire(result.error).errno
+
+    def writes(self, ino, size, session=SESSION):
+        self.op(Acquire(ino=ino), session=session)
+        error = self.errno_of(
+            Commit(ino=ino, extents=(), size=size, ctime_ns=1), session, chained=False
+        )
+        assert error in {None, errno.EDQUOT}
+        return error is None
+
+
+def filled_after_a_revocation():
+    shard = Shard()
+    shard.limit(1000)
+    ino = shard.make()
+    shard.op(Charge(ino=ino, size=400))
+    shard.revoke(ino)
+    assert shard.writes(shard.make(OTHER), 1000, OTHER)
+    return shard, ino
+
+
+def test_a_revoked_reservation_can_be_stored_once():
+    shard, ino = filled_after_a_revocation()
+    assert not shard.writes(ino, 401)
+    assert shard.writes(ino, 100)
+    assert shard.writes(ino, 400)
+    assert not shard.writes(ino, 401)
+    assert not shard.writes(shard.make(), 1)
+    assert quota.usage(shard.kvs[0], ALICE).bytes == 1400
+
+
+def test_the_credit_serves_no_new_change_and_no_other_session():
+    shard, ino = filled_after_a_revocation()
+    shard.op(Acquire(ino=ino))
+    fallocate = Commit(ino=ino, extents=(), size=1)
+    for op in Charge(ino=ino, size=1), SetAttr(ino=ino, size=1), fallocate:
+        assert shard.errno_of(op, chained=False) == errno.EDQUOT
+    assert not shard.writes(shard.make(OTHER), 1, OTHER)
+    assert shard.errno_of(SetAttr(ino=ino, size=400)) is None
+
+
+@pytest.mark.parametrize("cap", [1000, 4 * credit.BYTES_MAX])
+def test_repeated_silences_do_not_add_up_beyond_the_bound(cap):
+    shard = Shard()
+    shard.limit(cap)
+    inos = [shard.make() for _ in range(5)]
+    for ino in inos:
+        shard.op(Charge(ino=ino, size=cap))
+        shard.revoke(ino)
+    most = cap + min(cap, credit.BYTES_MAX)
+    assert not shard.writes(inos[0], most + 1)
+    assert shard.writes(inos[0], most)
+    shard.revoke(inos[0])
+    assert not shard.writes(inos[1], 1)
+
+
+def test_a_first_limit_leaves_bounded_room_for_an_earlier_loss(monkeypatch):
+    monkeypatch.setattr(credit, "INODES_MAX", 2)
+    shard = Shard()
+    early, late = shard.make(), shard.make(OTHER)
+    shard.revoke(early)
+    shard.limit(0, 0)
+    shard.revoke(late, OTHER)
+    assert not shard.writes(late, 1, OTHER)
+    assert shard.errno_of(shard.new(), OTHER) == errno.EDQUOT
+    assert shard.errno_of(shard.new(), chained=False) == errno.EDQUOT
+    assert [shard.errno_of(shard.new()) for _ in range(3)] == [None, None, errno.EDQUOT]
+    assert shard.writes(early, credit.BYTES_MAX)
+    shard.limit(1, 1)
+    assert not shard.writes(early, credit.BYTES_MAX + 1)
+    shard.limit(UNLIMITED)
+    assert quota.usage(shard.kvs[0], ALICE).credit is None
+
+
+@pytest.mark.parametrize("case", ["expired", "suspended", "no grace", "no lease", "unused"])
+def test_only_a_client_that_may_have_accepted_changes_gets_credit(case):
+    shard = Shard()
+    session = OTHER + 1
+    shard.one(0, OpenSession(session=session, no_grace=case == "no grace"))
+    ino = shard.make(session)
+    if case == "suspended":
+        shard.op(SuspendLeases(inos=(ino,), before=100), session=session)
+    inos = (ROOT_INO,) if case == "no lease" else None
+    shard.apply(0, GrantCredit(session=session, inos=inos), ExpireSession(session=session))
+    shard.limit(0, freezes=case != "unused")
+    shard.one(0, OpenSession(session=session))
+    assert shard.writes(ino, 1, session) == (case == "expired")
+
+
+@pytest.mark.parametrize("case", ["older loss", "marking", "later loss", "no loss", "not queued"])
+def test_only_a_queued_name_of_a_file_crosses_the_boundary_of_a_later_tree(case):
+    shard = Shard()
+    tree, _, moved, linked = shard.make(mode=DIR), shard.make(mode=DIR), shard.make(), shard.make()
+    leaving, kept = shard.make(parent=tree), shard.make(parent=tree)
+    shard.revoke(shard.make(OTHER), OTHER)
+    if case not in {"later loss", "no loss"}:
+        shard.revoke(tree)
+    shard.one(0, MarkTree(ino=tree, project=tree, was=0))
+    if case != "marking":
+        shard.limit(1000, domain=Domain(TREE, tree))
+    if case == "later loss":
+        shard.revoke(tree)
+    is_allowed = case in {"older loss", "marking"}
+    for op in (
+        Rename(parent=ROOT_INO, name=b"3", new_parent=tree, new_name=b"in"),
+        Link(ino=linked, parent=tree, name=b"link"),
+        Rename(parent=tree, name=b"5", new_parent=ROOT_INO, new_name=b"out"),
+        Link(ino=kept, parent=ROOT_INO, name=b"link"),
+    ):
+        error = shard.errno_of(op, chained=case != "not queued")
+        assert error == (None if is_allowed else errno.EXDEV)
+    trees = [read.attr(shard.kvs[0], ino).project for ino in (moved, linked, leaving, kept)]
+    assert trees == ([tree, tree, 0, tree] if is_allowed else [0, 0, tree, tree])
+    directory = Rename(parent=ROOT_INO, name=b"2", new_parent=tree, new_name=b"directory")
+    assert shard.errno_of(directory) == errno.EXDEV

@@ -1,0 +1,120 @@
+"""Tests that quotas and key rotations lose nothing that a silent client has accepted."""
+
+from __future__ import annotations
+
+import errno
+import os
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from cfs.core.api.quota import TREE, Domain
+from cfs.core.errors import FsError
+from cfs.core.meta import commands
+from cfs.core.meta.quota_commands import Cap
+from cfs.fs.client.files import Files
+from tests.unit.fs.client.test_quotas import ALICE, MIB, ExhaustedRoot, limit
+from tests.unit.fs.client.world import World, run
+
+
+async def apply(world: World, *batch: commands.Command) -> None:
+    await world.groups[1].propose(
+        commands.encode_batch(commands.Batch(world.clock.time_ns(), batch))
+    )
+
+
+async def clients(world: World) -> tuple[Files, Files]:
+    for service in world.services.values():
+        service.transactions.call = ExhaustedRoot().call
+    a, b = await world.client("a", flush_age_s=1000.0), await world.client("b")
+    await a.getattr(1)  # a reply that opens the session grants no lease
+    return a, b
+
+
+def first_limit(domain: Domain, size: int, inodes: int) -> commands.SetCaps:
+    cap = Cap(domain=domain, bytes=size, inodes=inodes)
+    return commands.SetCaps(term=1, caps=(cap,), version=1, epoch=1)
+
+
+@pytest.mark.parametrize("case", ["filled", "lowered", "set", "filled after the session's end"])
+def test_accepted_writes_are_stored_beyond_the_quota(case: str) -> None:
+    async def scenario(world: World) -> None:
+        a, b = await clients(world)
+        if case != "set":
+            await limit(world, MIB)
+        ino = (await a.write_file("/thesis", b"s", sync=True)).ino
+        handle = await a.open(ino, os.O_WRONLY)
+        await a.write(handle, 1, b"u" * 100_000)
+        world.cut.add("a")
+        if "end" in case:
+            world.silent_session_s = 100
+            await trio.sleep(200)
+        assert (await b.getattr(ino)).size == 1
+        if case == "set":
+            await apply(world, first_limit(ALICE, 1, 1))
+        elif case == "lowered":
+            await limit(world, 1, version=2)
+        else:
+            await b.write_file("/other", bytes(MIB - 10), sync=True)
+        world.cut.clear()
+        await a.fsync(handle)
+        assert await b.read_file("/thesis") == b"s" + b"u" * 100_000
+        with pytest.raises(FsError) as refusal:
+            await a.write(handle, 100_001, b"more")
+        assert refusal.value.errno == errno.EDQUOT
+        with pytest.raises(FsError) as refusal:
+            await a.fallocate(handle, 0, 100_001, 4)
+        assert refusal.value.errno == errno.EDQUOT
+
+    run(scenario, seeds=1)
+
+
+async def queue_names(world: World, a: Files, b: Files) -> int:
+    """Let `a` queue a file that it moves to `/out`, and a later one. Return that directory."""
+    inside, out = [(await a.mkdir(1, name, 0o755)).ino for name in (b"in", b"out")]
+    await a.write_file("/in/first", b"1")  # fetches inode numbers and the free space
+    await a.sync()
+    await a.list_directory("/")
+    await a.walk("/in")
+    world.cut.add("a")
+    await a.write_file("/in/moved", b"moved")
+    await a.rename(inside, b"moved", out, b"moved")
+    await a.write_file("/in/later", b"later")
+    assert a.client.queue.length >= 3
+    for directory in inside, out:
+        await b.setattr(directory, mtime_ns=5)  # takes the delegation
+    return out
+
+
+@pytest.mark.parametrize("room", [0, MIB])
+def test_a_new_directory_quota_takes_the_queued_names(room: int) -> None:
+    async def scenario(world: World) -> None:
+        a, b = await clients(world)
+        out = await queue_names(world, a, b)
+        mark = commands.MarkTree(ino=out, project=out, was=0)
+        await apply(world, mark, first_limit(Domain(TREE, out), room, room))
+        world.cut.clear()
+        await a.sync()
+        assert await b.read_file("/out/moved") == b"moved"
+        assert await b.read_file("/in/later") == b"later"
+        assert (await b.walk("/out/moved")).project == out
+
+    run(scenario, seeds=1)
+
+
+def test_a_retired_key_loses_no_name_behind_a_queued_commit() -> None:
+    async def scenario(world: World) -> None:
+        a, b = await clients(world)
+        await queue_names(world, a, b)
+        await apply(world, commands.RetireKeys(below=2))
+        world.cut.clear()
+        await trio.sleep(10)  # the client learns of the new key late
+        inline = world.data.inline
+        world.data.inline = lambda *data: replace(inline(*data), key_version=2)
+        await a.sync()
+        for files in a, b:
+            assert await files.read_file("/out/moved") == b"moved"
+            assert await files.read_file("/in/later") == b"later"
+
+    run(scenario, seeds=1)
