@@ -55,7 +55,9 @@ class Cluster:
         )
         audit, hold = AuditLog(replica), RestoreHold(replica, detector.newest_epoch)
         self.rollouts = Rollouts(replica, runtime.jobs, status.build, audit, problem_kinds)
-        upgrade = Upgrade(replica, status.nodes, self.rollouts.in_progress)
+        upgrade = Upgrade(
+            replica, status.nodes, self.rollouts.in_progress, runtime.shards, runtime.all_shards
+        )
         self.audit = audit
         clock = ClusterClock(replica, runtime.time)
         maintenance = Maintenance(
