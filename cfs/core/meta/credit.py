@@ -18,17 +18,14 @@ boundary.
 from __future__ import annotations
 
 import stat
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from cfs.core.api.quota import TREE, UNLIMITED, Domain
 from cfs.core.kv import prefix_end
 from cfs.core.meta import keys, quota, volumes
+from cfs.core.meta.draft import Draft
 from cfs.core.meta.records import SESSION, Credit, Inode, Usage
-
-if TYPE_CHECKING:
-    from cfs.core.meta.draft import Draft
 
 BYTES_MAX = 256 << 20
 """The most bytes from each source, which is four times a client's dirty data."""
@@ -53,21 +50,6 @@ def of_new_limit(draft: Draft) -> Credit | None:
     if not any(SESSION.decode(value).first_loss for _, value in rows):
         return None
     return Credit(version=draft.state.limits, bytes=BYTES_MAX, inodes=INODES_MAX)
-
-
-def spend(credit: Credit | None, first_loss: int, size: int, inodes: int) -> Credit | None:
-    """Return the credit that remains after a session's excess, or None if it is too small."""
-    if credit is None or not first_loss:
-        return None
-    revoked = min(size, credit.revoked)
-    size -= revoked
-    if (size or inodes) and first_loss > credit.version:
-        return None
-    if size > credit.bytes or inodes > credit.inodes:
-        return None
-    return Credit(
-        credit.revoked - revoked, credit.version, credit.bytes - size, credit.inodes - inodes
-    )
 
 
 def change_tree(draft: Draft, ino: int, old_parent: Inode | None, new_parent: Inode) -> bool:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from cfs.core.api.quota import Domain
 from cfs.core.kv import Writer
-from cfs.core.meta import credit, keys, quota
+from cfs.core.meta import keys, quota
 from cfs.core.meta.records import USAGE, Credit, Inode, Usage
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ class UsageChanges:
         uses = quota.count(draft, changed)
         if self.enforced and draft.state.limits and (uses or self._promised):
             for domain, size, inodes in quota.excesses(self.usage, uses, self._promised):
-                left = credit.spend(self.usage(domain).credit, self.first_loss, size, inodes)
+                left = _spend(self.usage(domain).credit, self.first_loss, size, inodes)
                 if left is None:
                     raise quota.exceeded(domain, "bytes" if size else "inodes")
                 self._credits[domain] = left
@@ -123,3 +123,18 @@ class UsageChanges:
             sums, self._uses = self._uses, {}
             for domain, delta in quota.spread(sums).items():
                 self._usages[domain] = quota.added(self.usage(domain), delta)
+
+
+def _spend(credit: Credit | None, first_loss: int, size: int, inodes: int) -> Credit | None:
+    """Return the credit that remains after a session's excess, or None if it is too small."""
+    if credit is None or not first_loss:
+        return None
+    revoked = min(size, credit.revoked)
+    size -= revoked
+    if (size or inodes) and first_loss > credit.version:
+        return None
+    if size > credit.bytes or inodes > credit.inodes:
+        return None
+    return Credit(
+        credit.revoked - revoked, credit.version, credit.bytes - size, credit.inodes - inodes
+    )

@@ -83,6 +83,7 @@ class Peer:
     def __init__(self, name):
         self.name, self.role = name, "client"
         self.scope = DEFAULT_SCOPE
+        self.newest = levels.newest()
         self.closed = trio.Event()
         self.hung_up_at = math.inf
         self.trickled_at = -math.inf
