@@ -50,7 +50,7 @@ from cfs.fs.gateway.s3.auth.namespace import (
 )
 from cfs.fs.gateway.s3.auth.signature import parse_query, verify
 from cfs.fs.gateway.s3.auth.signed import Check, Signed
-from cfs.fs.gateway.s3.auth.transfers import watch_download, watch_upload
+from cfs.fs.gateway.s3.auth.transfers import GRACE_MS, watch_download, watch_upload
 from cfs.fs.gateway.s3.objects import keys
 from cfs.fs.gateway.s3.objects.buckets import Buckets
 from cfs.fs.gateway.s3.objects.expiry import Expiry
@@ -110,7 +110,7 @@ class Gateway:
         writer = Writer(tree, threads, entropy)
         versions = Versions(tree, writer, clock, entropy)
         authorization = Authorization(registry, tree, versions, access.current)
-        buckets = BucketOperations(registry, lister, authorization)
+        buckets = BucketOperations(registry, lister, authorization, self._current)
         objects = ObjectOperations(buckets, tree, writer, versions)
         parts = Uploads(tree, writer, versions, entropy)
         uploads = UploadOperations(buckets, objects, parts, writer)
@@ -235,8 +235,20 @@ class Gateway:
         """Return a signed request as if it arrived now. Raises S3Error if its key has ended."""
         assert request.signed is not None
         request.signed.confirm()
-        signed = replace(request.signed, key=await self._access.current(request.signed.key))
-        namespace = self._access.namespace(signed.key, request.volume)
+        return replace(await self._current(request), time_ns=self._retention_clock.time_ns())
+
+    async def _current(self, request: S3Request) -> S3Request:
+        """Return a request with the access table in effect: itself, unless that was reloaded.
+
+        Raises S3Error if its key has ended.
+        """
+        await self._access.wait_if_overdue()
+        signed, namespace = request.signed, self._access.namespace(request.user, request.volume)
+        if namespace is request.access:
+            return request
+        if signed is not None and signed.key.access:
+            signed.confirm(GRACE_MS)
+            signed = replace(signed, key=await self._access.current(signed.key))
         now_ns = self._retention_clock.time_ns()
         return replace(request, signed=signed, access=namespace, time_ns=now_ns)
 

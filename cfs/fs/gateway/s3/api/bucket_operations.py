@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import binascii
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from urllib.parse import quote
@@ -40,7 +40,15 @@ Encode = Callable[[bytes], str]
 class BucketOperations:
     """Handlers for the S3 bucket operations and object listings."""
 
-    def __init__(self, buckets: Buckets, lister: Lister, authorization: Authorization) -> None:
+    def __init__(
+        self,
+        buckets: Buckets,
+        lister: Lister,
+        authorization: Authorization,
+        current: Callable[[S3Request], Awaitable[S3Request]],
+    ) -> None:
+        """Create the handlers; `current` gives a request the access table that is in effect."""
+        self._current = current
         self._authorization = authorization
         self._files = authorization.files
         self._buckets = buckets
@@ -84,7 +92,9 @@ class BucketOperations:
         if request.user is None:
             raise S3Error("AccessDenied", "anonymous users cannot create buckets; sign the request")
         body = await Payload(request.http, request.signed).read(XATTR_BYTES_MAX)
+        request = await self._current(request)
         user, name, access = request.user, request.bucket, request.access
+        assert user is not None
         maker = _owner_for(user, access) if user.s3_user else user
         new = NewBucket.of(self._files, request, maker, body)
         for action in sorted({request.action, *new.actions}):
@@ -128,7 +138,21 @@ class BucketOperations:
         return (await self.settings(name, access)).region or DEFAULT_REGION
 
     async def open(self, request: S3Request, *, writes: bool = False) -> Admitted:
-        """Authorize a request and return its bucket. Raises S3Error."""
+        """Authorize a request by the present rights, and return its bucket. Raises S3Error.
+
+        A client can delay its body for long, so a handler calls this after it has read one.
+        """
+        return await self._open(await self._current(request), writes=writes)
+
+    async def confirm_upload(self, request: S3Request) -> None:
+        """Authorize a received upload again if the access table was reloaded. Raises S3Error.
+
+        Conditions on the time still see the upload's start, as in S3.
+        """
+        if (current := await self._current(request)) is not request:
+            await self._open(replace(current, time_ns=request.time_ns), writes=True)
+
+    async def _open(self, request: S3Request, *, writes: bool) -> Admitted:
         intent = _intent(request, writes=writes)
         return await self._authorization.open(request.bucket, request.access, intent)
 
@@ -159,7 +183,7 @@ class BucketOperations:
         return await self._authorization.open(name, request.access, intent)
 
     async def body(self, request: S3Request, *, summed: bool = True) -> bytes:
-        """Authorize a request, then read its body. Raises S3Error."""
+        """Read the body of an authorized request; `open` must follow. Raises S3Error."""
         await self.open(request, writes=True)
         return await Payload(request.http, request.signed, summed=summed).read(DOCUMENT_BYTES_MAX)
 

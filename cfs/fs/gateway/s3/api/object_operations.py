@@ -5,6 +5,7 @@ from __future__ import annotations
 import mimetypes
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 from urllib.parse import parse_qsl, urlencode
 
@@ -170,7 +171,8 @@ class ObjectOperations:
         """Handle the S3 `PutObject` request."""
         metadata = parse_metadata(headers_with_metadata(request))
         bucket = await self._buckets.open(request, writes=True)
-        payload = Payload(request.http, request.signed, md5=True)
+        confirm = partial(self._buckets.confirm_upload, request)
+        payload = Payload(request.http, request.signed, md5=True, at_end=confirm)
         destination = await self.destination(request, bucket, metadata)
         stored = await self._writer.put(destination, payload, metadata, request.headers)
         headers = {"etag": f'"{stored.metadata.etag}"', **checksum_headers(stored.metadata)}
