@@ -8,6 +8,7 @@ standby      holds the port of a server that nobody has used yet
 server       assembles the process
 handler      checks, authorises and dispatches HTTP requests
 local_tokens ends a browser's tokens when a console on loopback stops
+rechecks     ends a transfer whose credentials were withdrawn
 routing      the declaration of a route, and the context of a call
 api/         the routes
 manual_site  serves the manual

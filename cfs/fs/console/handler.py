@@ -149,6 +149,7 @@ class Handler:
         else:
             options = _convert(query, openapi.ActionOptions, strict=False)
             arguments = _convert(await _read_body(request), route.request, strict=True)
+            call = await self._authorise(route, request)  # the client can delay the body for long
             if options.explain:
                 return _json(200, Explanation(command=route.command(arguments)))
             reply = await route.run(call, arguments)

@@ -26,6 +26,7 @@ from cfs.fs.console import tickets
 from cfs.fs.console.api.files import require_primary
 from cfs.fs.console.api.key_sessions import is_signed_out, key_of_holder
 from cfs.fs.console.cluster import Cluster
+from cfs.fs.console.rechecks import Recheck, RecheckedBody
 from cfs.fs.console.routing import (
     PREFIX,
     BucketName,
@@ -41,6 +42,7 @@ from cfs.fs.console.routing import (
 from cfs.fs.display.escaping import quoted, stored_path
 from cfs.fs.gateway.s3.auth.sessions import TemporaryKey, secret_of
 from cfs.fs.gateway.s3.auth.signature import EXPIRES_S_MAX
+from cfs.fs.gateway.s3.auth.transfers import GRACE_MS
 from cfs.fs.gateway.s3.objects.keys import KEY_BYTES_MAX
 from cfs.fs.gateway.s3.objects.listing import KEYS_MAX
 from cfs.fs.gateway.s3.objects.metadata import key_digest
@@ -298,8 +300,9 @@ async def list_deleted_objects(call: UserCall, request: BucketPaging) -> ObjectP
 @routes.query("/objects/content", "user")
 async def download(call: UserCall, request: ObjectVersion) -> Response:
     """Download a file, or the part of it that the header `Range` names."""
+    recheck = Recheck(partial(_confirm_caller, call))
     async with _bucket(call, request) as objects:
-        response = await _send_file(call, objects, request.path, request.version)
+        response = await _send_file(call, recheck, objects, request.path, request.version)
     _note_transfer(call, "file_download", request)
     return response
 
@@ -308,7 +311,8 @@ async def download(call: UserCall, request: ObjectVersion) -> Response:
 async def upload(call: UserCall, request: Upload) -> Uploaded:
     """Upload a file of any size. It appears when it is complete and durable."""
     require_primary(call)
-    kind, body = call.http.headers.get("content-type", ""), call.http.body
+    kind = call.http.headers.get("content-type", "")
+    body = RecheckedBody(call.http.body, Recheck(partial(_confirm_caller, call)))
     async with _bucket(call, request) as objects:
         etag = await objects.write(request.path, body, kind, replace=request.replace)
     _note_transfer(call, "file_upload", request)
@@ -407,13 +411,38 @@ async def follow_link(visit: Visit, request: SharedFile) -> Response:
     path = ticket.path.decode("utf-8", "surrogateescape")
     if not path or not ticket.bucket:  # only the holder of the key can have signed this
         raise BadRequest(403, "the link names no file; ask for a new one")
+    recheck = Recheck(partial(_confirm_link, visit, key, presented))
     async with _open(visit, key, ticket.bucket) as objects:
         describe = partial(objects.describe, path, ticket.version)
         attr, metadata, is_owners = await retry_on_enoent(describe)
         is_upload = is_owners and metadata.key == key_digest(ticket.bucket, ticket.path)
         if ticket.ino not in {0, attr.ino} and not (is_upload and attr.uid == ticket.uid):
             raise BadRequest(404, "another file has taken this file's name; ask for a new link")
-        return await _send_file(visit, objects, path, ticket.version, metadata.etag)
+        return await _send_file(visit, recheck, objects, path, ticket.version, metadata.etag)
+
+
+async def _confirm_caller(call: UserCall) -> None:
+    """Raise CfsError if the token or the session of a running transfer has ended."""
+    if isinstance(call.holder, Key):
+        await _confirm_key(call.cluster, call.holder, tickets.read(tickets.SESSION, call.secret))
+    elif not await _is_administrator(call, call.holder.token_id):
+        raise BadRequest(401, "the token was revoked or has expired; get another with cfs console")
+
+
+async def _confirm_link(visit: Visit, key: Key, presented: tickets.Presented) -> None:
+    """Raise CfsError if the link of a running download was revoked. It may expire meanwhile."""
+    if presented.ticket.volume is None:
+        await _confirm_key(visit.cluster, key, presented if isinstance(key, TemporaryKey) else None)
+    elif await _key_of_link(visit, presented) is None:
+        raise BadRequest(403, "the link was revoked; ask for a new one")
+
+
+async def _confirm_key(cluster: Cluster, key: Key, session: tickets.Presented | None) -> None:
+    """Raise CfsError after a withdrawal or a sign-out. An expiry has a gateway's grace period."""
+    await cluster.s3.access()
+    cluster.s3.credentials.confirm(key, GRACE_MS)
+    if session and await is_signed_out(cluster, key, session):
+        raise BadRequest(401, "the session has ended; sign in again")
 
 
 def _ends_ms(holder: Key | admin.ApiToken) -> int:
@@ -449,9 +478,14 @@ async def _key_of_link(visit: Visit, presented: tickets.Presented) -> Key | None
     if secret is None or not presented.is_signed_with(secret):
         return None
     await access.volumes.learn([ticket.volume])
-    tokens = (await cluster.command(admin.ApiTokenList(), visit.actor)).tokens
-    valid = {t.token_id for t in tokens if (t.state, t.role) == ("valid", "administrator")}
-    return root_key(ticket.volume) if ticket.holder in valid else None
+    return root_key(ticket.volume) if await _is_administrator(visit, ticket.holder) else None
+
+
+async def _is_administrator(visit: Visit, token_id: str) -> bool:
+    tokens = (await visit.cluster.command(admin.ApiTokenList(), visit.actor)).tokens
+    return any(
+        (t.token_id, t.state, t.role) == (token_id, "valid", "administrator") for t in tokens
+    )
 
 
 async def _volume_secret(cluster: Cluster, volume: int) -> bytes | None:
@@ -462,12 +496,12 @@ async def _volume_secret(cluster: Cluster, volume: int) -> bytes | None:
 
 
 async def _send_file(
-    visit: Visit, objects: Objects, path: str, version: str, etag: str = ""
+    visit: Visit, recheck: Recheck, objects: Objects, path: str, version: str, etag: str = ""
 ) -> Response:
     condition = {"if-match": f'"{etag}"'} if etag else {}
     response = await objects.read(path, version, _headers(visit, _SELECT_BYTES) | condition)
     if isinstance(response.body, AsyncGenerator):
-        response.body = await visit.cluster.s3.kept_open(response.body)
+        response.body = await visit.cluster.s3.kept_open(recheck.download(response.body))
     name = quote(key_of(path.rstrip("/").rpartition("/")[2]), safe="")
     response.headers = {
         **{n: value for n, value in response.headers.items() if n in _DESCRIBE_BYTES},
