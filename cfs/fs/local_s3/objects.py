@@ -101,7 +101,8 @@ class Objects:
         """Return the attributes and metadata of an object that the user may read.
 
         The flag says whether the object's owner has stored it. S3 users, and all users under
-        `BucketOwnerEnforced`, store objects in the name of the bucket's owner.
+        `BucketOwnerEnforced`, store objects in the name of the bucket's owner. The object
+        records that, but not if an older gateway has stored it, so the present settings count too.
         """
         request = request_for(self.requester, "GET", self.bucket, path, query=_version(version))
         parsed, bucket = await self.local.admit(self.requester, request)
@@ -110,7 +111,8 @@ class Objects:
         is_open = bucket.private or bool(bucket.settings.ownership)
         has_users = any(user.owner in {None, bucket.attr.uid} for user in parsed.access.users)
         is_shared = bucket.is_owner_enforced or (is_open and has_users)
-        return file.attr, metadata, not (is_shared and file.attr.uid == bucket.attr.uid)
+        is_doubtful = is_shared and file.attr.uid == bucket.attr.uid
+        return file.attr, metadata, metadata.uploader in {None, file.attr.uid} and not is_doubtful
 
     async def write(self, path: str, body: Body, kind: str, *, replace: bool) -> str:
         """Store an object with a media type, and return its ETag; durable on return."""

@@ -16,6 +16,7 @@ from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations
 from cfs.fs.gateway.s3.api.described_listings import hidden_locks, is_allowed
 from cfs.fs.gateway.s3.api.members import META, WITH_TAGS
 from cfs.fs.gateway.s3.auth.admitted import Admitted
+from cfs.fs.gateway.s3.objects.buckets import principal_of
 from cfs.fs.gateway.s3.objects.listing import KEYS_MAX
 from cfs.fs.gateway.s3.objects.locks import NewLock, check_future, lock_headers
 from cfs.fs.gateway.s3.objects.metadata import (
@@ -183,6 +184,7 @@ class ObjectOperations:
     ) -> Destination:
         """Return a new object's destination, including its ACL and lock. Raises S3Error."""
         new, lock = self._acl_and_lock(request, bucket)
+        metadata.uploader = _uploader(request, bucket)
         destination = await self.versions.begin(bucket, request.key, metadata)
         return lock.at(new.at(destination), self.tree, self.versions, bucket, request.key)
 
@@ -206,7 +208,7 @@ class ObjectOperations:
         destination: Destination,
     ) -> Destination:
         """Revalidate and apply the ACL and Object Lock headers saved with a multipart upload."""
-        headers = deferred(metadata.headers)
+        headers, metadata.uploader = deferred(metadata.headers), _uploader(request, bucket)
         metadata.headers = {n: value for n, value in metadata.headers.items() if n not in headers}
         destination = NewObject.of(self.files, request, bucket, headers).at(destination)
         lock = NewLock.of(self.files, bucket, headers)
@@ -482,3 +484,9 @@ def checksum_elements(metadata: ObjectMetadata) -> list[tuple[str, Content]]:
     if elements:
         elements.append(("ChecksumType", "COMPOSITE" if metadata.composite else "FULL_OBJECT"))
     return elements
+
+
+def _uploader(request: S3Request, bucket: Admitted) -> int | None:
+    """Return the uid to record in a new object, whose owner may be another user."""
+    uid = principal_of(request.user).uid
+    return None if uid == bucket.attr.uid else uid

@@ -86,6 +86,8 @@ class ObjectMetadata(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The id of the multipart upload that created the S3 object."""
     imported: bool = False
     """Whether `cfs s3 import` has stored these bytes, and so may replace or delete them."""
+    uploader: int | None = None
+    """The uid that stored the object, unless it owned the bucket; older releases record none."""
 
     def of_part(self, number: int) -> ObjectMetadata:
         """Return the checksums of one part, counted from 1. A plain object has a single part."""
