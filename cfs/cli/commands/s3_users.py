@@ -19,7 +19,7 @@ from cfs.cli.propagation import wait_for_gateways
 from cfs.core.api import admin
 from cfs.core.errors import NotFound
 from cfs.fs.display.escaping import escape_controls, one_line
-from cfs.fs.local_s3.users import new_user
+from cfs.fs.local_s3.users import concerns_keys, new_user
 from cfs.fs.node.configuration import ConfigurationError
 
 users = typer.Typer(help="Add, list, disable and remove S3 users.", no_args_is_help=True)
@@ -284,7 +284,8 @@ def remove_policy(
 def change(directory: Path, request: admin.Request[admin.S3Change]) -> tuple[str, ...]:
     """Make a change, and return the ids of the affected keys once the gateways apply it."""
     affected = call_admin(directory, request).affected
-    if affected:
+    listing = admin.S3UserList(volume=getattr(request, "volume", ""))
+    if affected or concerns_keys(request, call_admin(directory, listing)):
         wait_for_gateways(directory)
     return affected
 

@@ -56,3 +56,30 @@ def key_holder(user: str, group: str, listed: admin.S3Users) -> dict[str, Any]:
     if (row := rows.get(local["user"])) and row.uid != local["uid"]:
         local["user"] = str(local["uid"])  # in policies, the name is the S3 user's
     return {**local}
+
+
+def concerns_keys(request: admin.Request[admin.S3Change], listed: admin.S3Users) -> bool:
+    """Return whether a request is about the rights of existing keys.
+
+    A repetition, also a retry in an election, changes nothing, while the gateways may not apply the
+    first attempt yet. Such a request must therefore wait for them in any case.
+    """
+    users: Iterable[str] = ()
+    groups: Iterable[str] = ()
+    match request:
+        case admin.S3KeySet():
+            return True
+        case admin.S3UserEnable():
+            users = [request.name]
+        case admin.S3GroupAdd() | admin.S3GroupRemove():
+            users = request.users
+        case admin.S3GroupEnable():
+            groups = [request.name]
+        case admin.S3PolicyAttach():
+            users, groups = [request.user], [request.group]
+        case admin.S3PolicySet():
+            for policy in listed.policies:
+                if policy.name == request.name:
+                    users, groups = policy.users, policy.groups
+    names, joined = set(users), set(groups)
+    return any(u.keys and (u.name in names or joined.intersection(u.groups)) for u in listed.users)

@@ -28,7 +28,7 @@ from cfs.fs.console.api.files import InVolume
 from cfs.fs.console.routing import BucketName, Call, Input, Name, Routes, duration, options, shell
 from cfs.fs.gateway.s3.auth import identity_policy
 from cfs.fs.gateway.s3.auth.policy_variables import version_warnings
-from cfs.fs.local_s3.users import key_holder, new_user
+from cfs.fs.local_s3.users import concerns_keys, key_holder, new_user
 
 routes = Routes()
 Document = Annotated[str, msgspec.Meta(description="A policy in JSON, without `Principal`.")]
@@ -291,7 +291,9 @@ async def _change(
     call: Call, command: admin.Request[admin.S3Change], policy: str | None = None
 ) -> Applied:
     warnings = version_warnings(policy)
-    if (await call.command(command)).affected:
+    affected = (await call.command(command)).affected
+    listing = admin.S3UserList(volume=getattr(command, "volume", ""))
+    if affected or concerns_keys(command, await call.command(listing)):
         warnings += await propagate(call)
     else:
         await call.cluster.s3.access(age_s=0)  # so that the next view knows a new user's name
