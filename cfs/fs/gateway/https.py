@@ -62,12 +62,13 @@ class FileCertificate:
                 LOG.info("certificate_read", file=str(self._files[0]))
         return self._context
 
-    def _stamps(self) -> tuple[tuple[int, int], ...]:
+    def _stamps(self) -> tuple[tuple[int, ...], ...]:
         try:
             stats = [file.stat() for file in self._files]
         except OSError:
             return ()
-        return tuple((status.st_mtime_ns, status.st_ino) for status in stats)
+        # A copy can keep the mtime, but no program can set the ctime.
+        return tuple((one.st_mtime_ns, one.st_ctime_ns, one.st_size, one.st_ino) for one in stats)
 
     def _read(self, password: bytes | None = None) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

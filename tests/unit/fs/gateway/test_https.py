@@ -48,6 +48,19 @@ def test_a_file_is_read_again_when_it_changes(tmp_path: Path) -> None:
         FileCertificate(Path(shutil.copy(os.devnull, tmp_path / "empty")), None)
 
 
+def test_a_file_that_is_overwritten_with_the_same_mtime_is_read_again(tmp_path: Path) -> None:
+    file, other = tmp_path / "a.pem", tmp_path / "b.pem"
+    for path in file, other:
+        write(path, "one.example")
+        path.write_bytes(path.read_bytes().ljust(4096, b"\n"))
+        os.utime(path, (1, 1))
+    certificate, before = FileCertificate(file, None), file.stat().st_ctime_ns
+    first = certificate.context()
+    while file.stat().st_ctime_ns == before:  # the kernel's clock is coarse
+        shutil.copy2(other, file)
+    assert certificate.context() is not first
+
+
 def test_a_file_that_was_unreadable_is_tried_again(tmp_path: Path) -> None:
     file = tmp_path / "a.pem"
     write(file, "one.example")
