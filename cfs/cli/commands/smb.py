@@ -135,8 +135,8 @@ def add_share(
     )
     has_lists = writers or readers or admins or _has_lists(directory, name)
     audience = f" to {_users_of(writers, readers, admins)}" if has_lists else ""
-    if changed := call_admin(directory, request).changed:
-        wait_for_gateways(directory, "smb")
+    changed = call_admin(directory, request).changed
+    wait_for_gateways(directory, "smb")  # they may not apply an earlier attempt yet
     report(
         "added",
         f"share {name} serves {one_line(path)}{audience}",
@@ -260,8 +260,8 @@ def add_user(
     request = admin.SmbUserAdd(
         name=name, uid=uid, gid=gid, groups=groups, secret=secret, volume=volume
     )
-    if changed := call_admin(directory, request).changed:
-        wait_for_gateways(directory, "smb")
+    changed = call_admin(directory, request).changed
+    wait_for_gateways(directory, "smb")  # they may not apply an earlier attempt yet
     report(
         "added",
         f"SMB user {name} acts as uid {uid}, gid {gid}"

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import trio
 
-from cfs.cli.commands import s3_users
+from cfs.cli.commands import s3_users, smb
 from cfs.core.api import admin
 from cfs.fs.console.api import users
 
@@ -57,3 +57,15 @@ def test_a_change_without_effect_waits_if_it_concerns_keys(monkeypatch, change, 
     s3_users.change(Path(), change)
     trio.run(users._change, AsyncMock(command=AsyncMock(side_effect=answer)), change)
     assert (command.called, console.called) == (waits, waits)
+
+
+def test_a_repeated_replacement_of_an_smb_share_or_user_waits(monkeypatch):
+    reply = SimpleNamespace(changed=False, directory=True, users=(), shares=())
+    monkeypatch.setattr(smb, "call_admin", lambda *_: reply)
+    monkeypatch.setattr(smb, "cluster_path", lambda *_: "/share")
+    monkeypatch.setattr(smb, "read_password", lambda **_: "a new password")
+    monkeypatch.setattr(smb, "warn_about_gateways", Mock())
+    monkeypatch.setattr(smb, "wait_for_gateways", wait := Mock())
+    smb.add_share("share", "/share", read_only=True)
+    smb.add_user("ann", user="1001")
+    assert wait.call_count == 2

@@ -29,6 +29,7 @@ def add_user(monkeypatch):
 
     monkeypatch.setattr(smb, "call_admin", call)
     monkeypatch.setattr(smb, "read_password", lambda **_: "secret")
+    monkeypatch.setattr(smb, "wait_for_gateways", lambda *_: True)
     return add
 
 
