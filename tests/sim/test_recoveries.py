@@ -98,3 +98,11 @@ def test_no_other_recovery_gives_back_a_bucket_policy(scene):
 
 def test_a_scheduled_backup_survives_missing_fragments():
     run("backup_of_lost_data")
+
+
+@pytest.mark.parametrize(
+    "scene",
+    ["outdated_rights", "reused_volume", "reused_removed_volume", "reused_key", "former_role"],
+)
+def test_a_failback_does_not_trust_a_reverted_site(scene):
+    run(scene)

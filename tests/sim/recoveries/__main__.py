@@ -10,7 +10,7 @@ import trio
 
 from tests.sim.engine import simulate
 from tests.sim.pairs.rig import MIRRORED, Rig
-from tests.sim.recoveries import corners, refusals, scenes
+from tests.sim.recoveries import corners, refusals, reverts, scenes
 from tests.sim.run import tracing
 
 SCENES = {
@@ -27,6 +27,11 @@ SCENES = {
         refusals.withdrawn_policy,
         refusals.withdrawn_since_full_backup,
         refusals.withdrawn_at_old_primary,
+        reverts.outdated_rights,
+        reverts.reused_volume,
+        reverts.reused_removed_volume,
+        reverts.reused_key,
+        reverts.former_role,
     )
 }
 RUN_S = 1800.0

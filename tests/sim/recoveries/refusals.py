@@ -48,13 +48,13 @@ async def stopped_storage(rig: Rig) -> None:
     rig.require(not await has_review(site), "the review does not end")
 
 
-async def _publish(site: Site) -> None:
+async def publish(site: Site) -> None:
     """Make a bucket with a public policy, a private one and a plain directory."""
     await site.command("s3_key_create", user="root", uid=0, gid=0)
     await site.command("s3_user_add", name="ann")
     public = {"Effect": "Allow", "Principal": "*", "Action": "s3:*", "Resource": f"{ARN}{BUCKET}/*"}
 
-    async def publish(files: Any) -> None:
+    async def store(files: Any) -> None:
         await files.make_directories("/without-policy")
         private = await files.make_directories("/private")
         await files.setxattr(private.ino, b"trusted.s3.ownership", b'"BucketOwnerEnforced"')
@@ -65,7 +65,7 @@ async def _publish(site: Site) -> None:
         ):
             await S3(files).require("PUT", *request)
 
-    await site.client(publish)
+    await site.client(store)
 
 
 async def is_public(files: Any) -> bool:
@@ -78,7 +78,7 @@ async def is_public(files: Any) -> bool:
 async def withdrawn_at_old_primary(rig: Rig) -> None:
     """A policy outlasts a planned failover, but its deletion outlasts a forced one."""
     old = rig.primary
-    await _publish(old)
+    await publish(old)
     await rig.add_secondary()
     new = rig.secondary
     assert new is not None
@@ -105,7 +105,7 @@ async def withdrawn_at_old_primary(rig: Rig) -> None:
 
 async def withdrawn_since_full_backup(rig: Rig) -> None:
     """A restored cluster applies its bucket policies only after their review."""
-    await _publish(rig.primary)
+    await publish(rig.primary)
     await steps.back_up(rig)
     site = rig.new_site("new.", TINY)
     await site.start(rig.nursery)
@@ -121,7 +121,7 @@ async def withdrawn_since_full_backup(rig: Rig) -> None:
 async def withdrawn_policy(rig: Rig) -> None:
     """A bucket policy that was deleted after the backup allows nothing until its review."""
     site = rig.primary
-    await _publish(site)
+    await publish(site)
     await mishaps.back_up_metadata(rig)
     rig.require(await site.client(is_public), "the policy allows nothing")
     await site.client(lambda files: S3(files).require("DELETE", "", "policy="))

@@ -7,6 +7,10 @@ reads them as a client, merges them or sets them aside (`merging`, `settings`), 
 primary its secondary. Once that has caught up, it becomes the primary again. A job that is started
 at the old primary asks the promoted site to do all this. The job `merge-plan` only reports.
 
+Both jobs make the same checks before the first change (`_examine`). An old primary that has gone
+back, or with which no common snapshot exists, is not trusted: its differences need not be changes,
+so its files are only set aside and its settings only listed.
+
 An interrupted job starts again from the top: the roles of both sites show which steps are done.
 """
 
@@ -14,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -32,7 +37,8 @@ from cfs.core.api.site import (
 )
 from cfs.core.api.snapshots import Snapshot
 from cfs.core.errors import CfsError, FsError, NotFound, Refused, Unavailable
-from cfs.core.root import restore_hold, sites, snapshots, volumes
+from cfs.core.ids import ROOT_INO
+from cfs.core.root import restore_hold, restore_review, sites, snapshots, volumes
 from cfs.core.root.machine import read_secret
 from cfs.core.root.records import JobState
 from cfs.core.root.sites import SECRET_FOLLOWS, SiteRecord, SiteRole
@@ -54,7 +60,7 @@ from cfs.fs.root.sites.merging import Merging, SnapshotAccess, worth_listing
 from cfs.fs.root.sites.set_aside import SETTING, SetAside, mark_of, snapshot_names
 from cfs.fs.root.sites.settings import Outcome, SettingsMerge
 from cfs.fs.root.sites.state import SiteState
-from cfs.fs.root.sites.volume_merge import Pair, VolumeMerge
+from cfs.fs.root.sites.volume_merge import VolumeMerge
 from cfs.net.handlers import Context, Handler, handles
 from cfs.net.tasks import open_tasks
 
@@ -154,7 +160,9 @@ class Failback:
         except NotFound:  # this cluster was not created as a secondary
             first = True
         is_primary = site.role == SiteRole.WRITES
-        if first == is_primary and not site.common and site.role != SiteRole.ASIDE:
+        peer = self._site_state.observed.peer
+        has_diverged = SiteRole.ASIDE in (site.role, peer.role if peer and is_primary else None)
+        if first == is_primary and not site.common and not has_diverged:
             primary, other = (name, site.peer) if is_primary else (site.peer, name)
             raise Refused(
                 f"there is nothing to fail back: {primary} is the original primary and "
@@ -190,7 +198,13 @@ class Failback:
             if job.state != JobState.RUNNING or rate is not None:
                 await self._jobs.control(job.number, state=JobState.RUNNING, rate=rate)
             return job.number
-        self._check({})
+        try:
+            self._check({})
+        except Refused:
+            if is_primary:  # the secondary may have just diverged by going back
+                with suppress(Refused):
+                    self._site_state.observed.peer = await self._reach(site)
+            self._check({})
         remote = await self._reach(site)
         diverged = site is not None and site.role == SiteRole.ASIDE
         if not is_primary and not remote.safe_failback and (diverged or dry_run):
@@ -268,15 +282,15 @@ class Failback:
                 return reply.plan
             remote: Site = await link.call(SITE_STATE, GetSite())
             site = self._site_state.record
-            _require_stopped(remote)
+            self._require_ready(remote)
             if site is None or remote.role != SiteRole.ASIDE:
                 return _report(remote.name, {}, None)
-            settings = await self._reconcile(link, remote, site, merge=not spec.no_merge)
-            both = await VolumeMerge.fetch(link, remote, self._replica, self._administer)
-            _check_independent(spec.options, both.pairs())
+            options, both = await self._examine(link, remote, site, spec)
+            settings = await self._reconcile(link, remote, site, options)
             settings.carried.extend(f"the volume {v.name} is added" for v in both.new())
-            async with self._merging(link, remote, site, spec, context, both) as (trees, limits, _):
-                plans = {each.prefix: await each.plan(spec.options) for each in trees}
+            async with self._merging(link, remote, site, options, context, both) as parts:
+                trees, limits, _ = parts
+                plans = {each.prefix: await each.plan(options) for each in trees}
                 previews = [await each.preview_classes(plans[each.prefix]) for each in trees]
                 added = _added_directories(plans) | {v.path.encode() for v in both.new()}
                 for carried, listed in (*previews, await limits.preview(added)):
@@ -311,19 +325,15 @@ class Failback:
         self, link: Link, remote: Site, site: SiteRecord, spec: Spec, context: JobContext
     ) -> Site:
         """Merge the old primary's changes, and wait until it has caught up with this site."""
-        _require_stopped(remote)
-        name = self._replica.cluster().name
-        restore_hold.require_released(self._replica.state, f"a failback from {name}")
-        if self._replica.may_be_behind():
-            raise Refused(restore_hold.doubt(f"a failback from {name}"))
-        if site.common:
+        self._require_ready(remote)
+        if site.common or remote.role == SiteRole.ASIDE:
             context.cursor = mark_of(remote.name, site.term).encode()
         if remote.role == SiteRole.ASIDE:
             await self._merge(link, remote, site, spec, context)
             await self._take_keys(link)  # keys created there after the sites diverged
             await link.call(SITE_FOLLOW, BecomeSecondary(term=site.term))
         site = self._site_state.record or site
-        if site.common:  # its snapshot stays until an administrator deletes it
+        if context.cursor:
             async with self._client() as files:
                 mark = mark_of(remote.name, site.term)
                 await _remove_if_empty(SetAside(files, mark))
@@ -331,6 +341,7 @@ class Failback:
                     if aside.prefix and aside.mark == mark:
                         with suppress(FsError):  # a tenant has protected it
                             await _remove_if_empty(aside)
+        if site.common:  # its snapshot stays until an administrator deletes it
             await self._site_state.change(site, msgspec.structs.replace(site, common=0))
         remote = await link.call(SITE_STATE, GetSite())
         while not remote.moment:
@@ -341,31 +352,85 @@ class Failback:
             remote = await link.call(SITE_STATE, GetSite())
         return remote
 
+    def _require_ready(self, remote: Site) -> None:
+        if remote.role == SiteRole.WRITES:
+            raise Unavailable(f"{remote.name} has not learned of the failover yet")
+        what = f"a failback from {self._replica.cluster().name}"
+        restore_hold.require_released(self._replica.state, what)
+        if self._replica.may_be_behind():
+            raise Refused(restore_hold.doubt(what))
+
+    async def _examine(
+        self, link: Link, remote: Site, site: SiteRecord, spec: Spec
+    ) -> tuple[Options, VolumeMerge]:
+        """Decide how far the old primary is trusted. Changes nothing, and raises Refused."""
+        both = await VolumeMerge.fetch(link, remote, self._replica, self._administer)
+        obstacle = merge_obstacle(remote, site)
+        if not obstacle and not self._common(site):
+            obstacle = (
+                f"no snapshot of the last state in common with {remote.name} exists, so its "
+                "changes can only be set aside: run cfs failback --no-merge"
+            )
+        if clash := await self._clash(link, site, both):
+            name = self._replica.cluster().name
+            raise Refused(
+                f"{remote.name} cannot become a secondary, because {clash} at {name}: copy the "
+                f"files that you need from its mounts, run cfs site forget {remote.name} "
+                f"--accept-loss at {name}, and create {remote.name} again"
+            )
+        if obstacle and not spec.no_merge:
+            raise Refused(obstacle)
+        if obstacle:
+            self._require_reviewed(remote)
+        _check_independent(spec.options, both.paths())
+        return replace(spec.options, trusted=not obstacle), both
+
+    async def _clash(self, link: Link, site: SiteRecord, both: VolumeMerge) -> str:
+        """Describe a volume number or a key version that the sites have both given out."""
+        if reused := both.reused(self._settings.common(site.term), site.moment):
+            return f"its volume {reused[0].name} has the number of another volume"
+        if versions := await self._settings.differing_keys(link):
+            return f"its volume key {versions[0]} differs from the one"
+        return ""
+
+    def _require_reviewed(self, remote: Site) -> None:
+        """Keep rights that await their review from moving to a site that would not ask for it."""
+        kinds = restore_review.KIND, restore_review.POLICIES
+        reviews = [job for kind in kinds for job in self._jobs.active(kind)]
+        if any(job.spec["count"] for job in reviews):
+            raise Refused(
+                f"{remote.name} cannot tell which rights it had withdrawn before the failover: "
+                f"first finish {restore_review.COMMAND} at {self._replica.cluster().name}"
+            )
+        if reviews:
+            raise Unavailable("the rights that need a review are still being listed")
+
     async def _merge(
         self, link: Link, remote: Site, site: SiteRecord, spec: Spec, context: JobContext
     ) -> None:
-        if not spec.no_merge:
-            require_mergeable(remote, site)
+        options, both = await self._examine(link, remote, site, spec)
         mark = mark_of(remote.name, site.term)
         snapshot_access = SnapshotAccess(
             snapshot_names(mark, self._replica.cluster().name), self._slot, self._take
         )
-        both = await VolumeMerge.fetch(link, remote, self._replica, self._administer)
+        if not self._base_slot(site, mark):  # the present state stands in for the common one
+            await self._take(snapshot_access.names.common, ROOT_INO)
         if both.new():
             await self._take_keys(link)
             await both.carry_over()
-        _check_independent(spec.options, both.pairs())
         reconcile = partial(self._reconcile, link, remote, site)
-        settings = await reconcile(merge=not spec.no_merge)
-        await reconcile(merge=False, commit=True)  # revocations do not wait for the files
-        async with self._merging(link, remote, site, spec, context, both) as (trees, limits, aside):
+        settings = await reconcile(options)
+        # Revocations do not wait for the files.
+        await reconcile(replace(options, merge=False), commit=True)
+        async with self._merging(link, remote, site, options, context, both) as parts:
+            trees, limits, aside = parts
             await limits.raise_limits()
-            await trees[0].run(spec.options, snapshot_access, settings.listed, trees[1:])
+            await trees[0].run(options, snapshot_access, settings.listed, trees[1:])
             await aside.extend_index(await limits.conflicts())
             await aside.extend_index(await limits.carry_over())
         conflicts = await self._conflicts.of_failback(mark)
         await self._conflicts.keep(bounded([c for c in conflicts if c.beside.startswith(AREA)]))
-        await reconcile(merge=not spec.no_merge, commit=True)
+        await reconcile(options, commit=True)
         await self._settings.resume_policies()
 
     @asynccontextmanager
@@ -374,7 +439,7 @@ class Failback:
         link: Link,
         remote: Site,
         site: SiteRecord,
-        spec: Spec,
+        options: Options,
         context: JobContext,
         both: VolumeMerge,
     ) -> AsyncIterator[_Merges]:
@@ -390,44 +455,49 @@ class Failback:
                 there=there,
                 classes=ClassMerge(self._replica, self._shards, there, link.map),
                 here=here,
-                slot=self._common(site).epoch % SLOTS,
+                slot=self._base_slot(site, mark),
                 mark=mark,
                 note=note,
                 pace=context.pace,
                 took=context.advance,
             )
+            has_baseline = remote.safe_failback and options.trusted
             limits = LimitMerge(
                 self._replica,
                 Setter(self._administer, self._jobs, self._snapshots.binding),
                 there=there,
                 here=here,
                 theirs=both.theirs,
-                common=self._settings.common(site.term) if remote.safe_failback else None,
-                merge=not spec.no_merge,
+                common=self._settings.common(site.term) if has_baseline else None,
+                merge=options.merge,
             )
             trees = [merging(pair=pair) for pair in (None, *both.pairs())]
             yield _Merges(trees, limits, SetAside(here, mark))
             nursery.cancel_scope.cancel()
 
     async def _reconcile(
-        self, link: Link, remote: Site, site: SiteRecord, *, merge: bool, commit: bool = False
+        self, link: Link, remote: Site, site: SiteRecord, options: Options, *, commit: bool = False
     ) -> Outcome:
+        common = self._common(site)
+        if common is None or not options.trusted:
+            return await self._settings.compare(link, remote, term=site.term, commit=commit)
         return await self._settings.reconcile(
             link,
             remote,
             term=site.term,
-            promoted_ms=self._common(site).created_ms,
-            merge=merge,
+            promoted_ms=common.created_ms,
+            merge=options.merge,
             commit=commit,
         )
 
-    def _common(self, site: SiteRecord) -> Snapshot:
-        for snapshot in snapshots.ready(self._replica.state):
-            if snapshot.epoch == site.common:
-                return snapshot
-        raise Refused(
-            "the last common snapshot no longer exists here: copy the files that you need by hand"
-        )
+    def _common(self, site: SiteRecord) -> Snapshot | None:
+        kept = snapshots.ready(self._replica.state)
+        return next((snapshot for snapshot in kept if snapshot.epoch == site.common), None)
+
+    def _base_slot(self, site: SiteRecord, mark: str) -> int:
+        """Return the slot of the common snapshot or of its substitute; 0 if neither exists."""
+        common = self._common(site)
+        return common.epoch % SLOTS if common else self._slot(snapshot_names(mark, "").common)
 
     def _slot(self, name: str) -> int:
         kept = snapshots.ready(self._replica.state)
@@ -456,26 +526,22 @@ async def _remove_if_empty(aside: SetAside) -> None:
     await aside.purge_work(since_ns)
 
 
-def require_mergeable(remote: Site, site: SiteRecord) -> None:
-    """Raise Refused if the old primary may lack files that nobody has deleted."""
+def merge_obstacle(remote: Site, site: SiteRecord) -> str:
+    """Return the refusal of a merge if the old primary may lack files that no user has deleted."""
     is_behind = sites.is_lost_point(site.moment, moment=remote.moment, issued=remote.issued)
     if remote.may_be_behind and (is_behind or not remote.issued):
-        raise Refused(restore_hold.doubt(f"a merge of the changes of {remote.name}"))
+        return restore_hold.doubt(f"a merge of the changes of {remote.name}")
     if remote.rolled_back or is_behind:
-        raise Refused(
+        return (
             f"the metadata of {remote.name} was restored, so a merge would delete the files "
             "that are newer than its backup: run cfs failback --no-merge"
         )
+    return ""
 
 
-def _require_stopped(remote: Site) -> None:
-    if remote.role == SiteRole.WRITES:
-        raise Unavailable(f"{remote.name} has not learned of the failover yet")
-
-
-def _check_independent(options: Options, pairs: Sequence[Pair]) -> None:
+def _check_independent(options: Options, volume_paths: Sequence[str]) -> None:
     """Raise Refused for a directory in a volume that is not merged."""
-    roots = (b"", *(pair.volume.path.encode() for pair in pairs))
+    roots = (b"", *(path.encode() for path in volume_paths))
     known = {root + path for root in roots for path in options.within(root).independent}
     for path in sorted(options.independent - known):
         raise Refused(f"--independent {spelled(path)}: no such volume is at both sites")

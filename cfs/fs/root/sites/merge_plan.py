@@ -26,7 +26,7 @@ import posixpath
 import stat
 from collections import defaultdict
 from collections.abc import Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from cfs.core.api.meta import Attr
@@ -78,11 +78,13 @@ class Options:
     merge: bool = True
     independent: frozenset[bytes] = frozenset()
     """Directories whose subdirectories a failback merges independently of each other."""
+    trusted: bool = True
+    """Whether the old primary descends from the common snapshot, so that it has not gone back."""
 
     def within(self, root: bytes) -> Options:
         """Return the options for the volume whose root has this path, with paths from there."""
         own = (path for path in self.independent if _root_of(path) == root)
-        return Options(self.merge, frozenset(path.removeprefix(root) for path in own))
+        return replace(self, independent=frozenset(path.removeprefix(root) for path in own))
 
 
 def _root_of(path: bytes) -> bytes:

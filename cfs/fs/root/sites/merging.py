@@ -99,6 +99,7 @@ class Merging:
         """Set up a merge from the old primary (`there`) into the promoted site (`here`).
 
         `slot` identifies their common snapshot, and `pair` a volume other than the default one.
+        With the slot 0, a plan compares the old primary with the live tree.
 
         `note` receives progress messages, and `took` the number of entries copied.
         """
@@ -108,7 +109,7 @@ class Merging:
         self._aside = SetAside(here, mark, self._volume)
         self._old_primary = Tree(there, pair.other_root if pair else ROOT_INO)
         self._live = Tree(here, self._aside.root)
-        self._common = Tree.of_snapshot(here, slot, self._aside.root)
+        self._common = Tree.of_snapshot(here, slot, self._aside.root) if slot else self._live
         self.prefix = self._aside.prefix
         self._entries = EntryCopier(here, None)
         self._slot = slot
@@ -333,15 +334,15 @@ class Merging:
                 ]
             else:
                 entries += await self._protect(unit.changes)
-            entries += await self._merge_bucket_settings(unit.changes, adopt=plan.options.merge)
+            entries += await self._merge_bucket_settings(unit.changes, plan.options)
         return entries
 
     async def _merge_bucket_settings(
-        self, changes: Sequence[Change], *, adopt: bool
+        self, changes: Sequence[Change], options: Options
     ) -> list[UnmergedChange]:
         """Withdraw the S3 rights that the old primary withdrew, and list its other settings.
 
-        This also applies to a unit that is set aside.
+        This also applies to a unit that is set aside. A site that is not trusted withdraws nothing.
         """
         entries: list[UnmergedChange] = []
         for path, old, new in changes:
@@ -355,7 +356,9 @@ class Merging:
                 continue
             had = (await self._live.permissions(live)).xattrs
             is_same = new and identity(live.ino) == identity(old.ino) == identity(new.ino)
-            ours = bucket_settings.withdrawn(had, common, theirs, adopt=adopt and bool(is_same))
+            ours, adopt = had, options.merge and bool(is_same)
+            if options.trusted:
+                ours = bucket_settings.withdrawn(had, common, theirs, adopt=adopt)
             reason = "if you want its settings here, change them through S3"
             try:
                 await copying.replace_xattrs(self._here, live.ino, had, ours)

@@ -8,7 +8,7 @@ restricts some clients of a wider one.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from hashlib import blake2b
 from ipaddress import ip_network
 from typing import Any
@@ -77,6 +77,17 @@ def merge(
         ours = replace(ours, domain=theirs.domain)
         carried.append(f"the change of the {_DOMAIN} is carried over")
     return ours, carried, listed
+
+
+def list_differences(table: StoredTable[Any], theirs: Any, ours: Any) -> Iterator[UnmergedChange]:
+    """List every entry of any access table in which the sites differ."""
+    for kind in (kind for kind in rights.ALL if kind.table is table):
+        there, here = kind.entries(theirs), kind.entries(ours)
+        for name in sorted(there.keys() | here.keys()):
+            new, now = there.get(name), here.get(name)
+            if new != now:
+                fact = "lacked it" if new is None else "had other settings" if now else "had it"
+                yield unmerged(name, f"the old primary {fact}", kind.command)
 
 
 def _restricts(new: object, entries: Iterable[Any]) -> bool:

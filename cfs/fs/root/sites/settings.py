@@ -8,6 +8,9 @@ An S3 key that either site revoked stays revoked, and a bucket that either site 
 stays closed. New keys and other changes of buckets are carried over unless they collide. Changes of
 snapshots and the trash are only listed. `users_merge` handles S3 users and changed keys,
 `rights_merge` NFS, SMB and OIDC, and `limit_merge` the quotas and schedules.
+
+An old primary that has gone back differs from the baseline where it is merely outdated, so its
+settings are only compared (`SettingsMerge.compare`).
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ from cfs.fs.root.runtime.vault import Vault
 from cfs.fs.root.sites import rights_merge, users_merge
 from cfs.fs.root.sites.link import Link
 from cfs.fs.root.sites.set_aside import SETTING, UnmergedChange
-from cfs.fs.root.sites.volume_merge import list_removals, state_of
+from cfs.fs.root.sites.volume_merge import list_removals, list_removed_here, state_of
 from cfs.net.handlers import Context, Handler, handles
 
 SECRET = "site-baseline"  # noqa: S105 - a name
@@ -115,13 +118,7 @@ class SettingsMerge:
 
         Without `merge`, only revocations are carried over.
         """
-        request = root.GetVolumeKeys(access=True, nfs=True, smb=True)
-        reply: root.GetVolumeKeysReply = await link.call(ROOT_KEYS, request)
-        sent: Tables = {EXPORTS: reply.nfs, SMB: reply.smb}
-        tables = {table: value for table, value in sent.items() if value is not None}
-        theirs, records = reply.access or Access(), None
-        if remote.safe_failback:
-            records = (await link.call(SITE_SETTINGS, GetSettings())).records
+        theirs, tables, records = await _fetch(link, remote)
         async with Stored(s3.ACCESS, self._replica, self._vault).locked():
             state = self._replica.state
             ours, shared = s3.read_access(self._vault, state), sites.shared(state)
@@ -146,6 +143,37 @@ class SettingsMerge:
         if commit and base.rights is not None:
             await self._reviews.end(_UNREPLICATED)
         return outcome
+
+    async def compare(self, link: Link, remote: Site, *, term: int, commit: bool) -> Outcome:
+        """List the settings of an old primary that may have gone back, and keep this site's.
+
+        Only a key that it must have known, and therefore has revoked, is removed, with `commit`.
+        """
+        theirs, tables, records = await _fetch(link, remote)
+        base = self._load(term)
+        absent = set(base.keys if base else ()) - {key.access for key in theirs.keys}
+        async with Stored(s3.ACCESS, self._replica, self._vault).locked():
+            state = self._replica.state
+            ours = s3.read_access(self._vault, state)
+            revoked = {k.access for k in ours.keys if 0 < k.created_ms < remote.moment} & absent
+            keys = tuple(key for key in ours.keys if key.access not in revoked)
+            ours = msgspec.structs.replace(ours, keys=keys)
+            if commit and revoked:
+                await s3.write_access(self._vault, self._replica, ours)
+        listed = list(_list_defaults(theirs, ours))
+        for table, value in {s3.ACCESS: theirs, **tables, OIDC: theirs.oidc}.items():
+            own = ours if table is s3.ACCESS else table.read(self._vault, state)
+            listed += rights_merge.list_differences(table, value, own)
+        shared = sites.shared(state)
+        listed += list_removed_here(state_of(records or ()), state)
+        listed += list_records(_baseline(0, ours, shared), records, shared, with_volumes=False)
+        return Outcome(ours, [f"the S3 key {key} stays revoked" for key in sorted(revoked)], listed)
+
+    async def differing_keys(self, link: Link) -> list[int]:
+        """Return the versions under which the sites have different volume keys."""
+        reply: root.GetVolumeKeysReply = await link.call(ROOT_KEYS, root.GetVolumeKeys())
+        own = self._vault.volume_keys(self._replica.state)
+        return sorted(v for v, key in reply.keys.items() if own.get(v, key) != key)
 
     async def _export(
         self, _context: Context, _request: GetSettings, _payload: Any
@@ -172,6 +200,19 @@ class SettingsMerge:
         await self._replica.propose(commands.PutSecret(name=SECRET, blob=blob))
 
 
+async def _fetch(
+    link: Link, remote: Site
+) -> tuple[Access, dict[StoredTable[Any], Any], Records | None]:
+    """Read the old primary's S3 table, and the other tables and records that its release sends."""
+    request = root.GetVolumeKeys(access=True, nfs=True, smb=True)
+    reply: root.GetVolumeKeysReply = await link.call(ROOT_KEYS, request)
+    sent: Tables = {EXPORTS: reply.nfs, SMB: reply.smb}
+    tables, records = {table: value for table, value in sent.items() if value is not None}, None
+    if remote.safe_failback:
+        records = (await link.call(SITE_SETTINGS, GetSettings())).records
+    return reply.access or Access(), tables, records
+
+
 def merge_access(
     base: Baseline, theirs: Access, ours: Access, *, merge: bool, volumes: Container[int] = ()
 ) -> Outcome:
@@ -195,11 +236,15 @@ def merge_access(
             carried.append(f"the S3 key {key.access} of {key.user} is added")
         else:
             listed.append(_entry(f"s3-key:{key.access}", f"a key of {key.user}", "s3 key create"))
-    if theirs.private and not ours.private:
-        listed.append(_entry("s3-defaults:private", "private new buckets", "s3 defaults"))
+    listed += _list_defaults(theirs, ours)
     access = msgspec.structs.replace(access, keys=tuple(keys.values()))
     access = msgspec.structs.replace(access, keys=users.keys(access))
     return _merge_buckets(base, theirs, Outcome(access, carried, listed), volumes, merge=merge)
+
+
+def _list_defaults(theirs: Access, ours: Access) -> Iterator[UnmergedChange]:
+    if theirs.private and not ours.private:
+        yield _entry("s3-defaults:private", "private new buckets", "s3 defaults")
 
 
 def _merge_buckets(
@@ -230,7 +275,9 @@ def _merge_buckets(
     return Outcome(msgspec.structs.replace(ours, buckets=tuple(buckets.values())), carried, listed)
 
 
-def list_records(base: Baseline, theirs: Records | None, ours: Records) -> Iterator[UnmergedChange]:
+def list_records(
+    base: Baseline, theirs: Records | None, ours: Records, *, with_volumes: bool = True
+) -> Iterator[UnmergedChange]:
     """List the volumes, snapshots and trash settings that the old primary changed."""
     if theirs is None:
         reason = (
@@ -239,7 +286,8 @@ def list_records(base: Baseline, theirs: Records | None, ours: Records) -> Itera
         )
         yield UnmergedChange(path=b"settings:unknown", change=SETTING, reason=reason)
         return
-    yield from list_removals(state_of(base.records), state_of(theirs), state_of(ours))
+    if with_volumes:
+        yield from list_removals(state_of(base.records), state_of(theirs), state_of(ours))
     before, there, here = map(_described, (base.records, theirs, ours))
     for name in sorted(before.keys() | there.keys()):
         if there.get(name) in (before.get(name), here.get(name)):

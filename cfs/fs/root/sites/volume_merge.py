@@ -3,6 +3,9 @@
 The promoted site creates neither volumes nor keys until the failback, so a volume that only the old
 primary has keeps its number, and with it its tenants and its data. A removal at the old primary is
 only listed, because it would destroy what was written here. A removal here stands.
+
+An old primary that was reverted may have given a number out again. Its tenants and its data would
+then pass for those of another volume, so such a site cannot come back (`reused`).
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from cfs.fs.root.sites.set_aside import SETTING, UnmergedChange
 
 _STEM_LENGTH = 56
 """The part of a name that leaves room for a volume's number."""
+_REMOVED_HERE = "the promoted site removed it, so the old primary's files in it are deleted"
 
 
 class Pair(NamedTuple):
@@ -73,16 +77,43 @@ class VolumeMerge:
         ours = volumes.read_ready(self._replica.state)
         return [Pair(volume, theirs[volume.number]) for volume in ours if volume.number in theirs]
 
+    def paths(self) -> list[str]:
+        """Return the paths of the volumes that are ready at both sites after `carry_over`."""
+        ready = (theirs for theirs in self.new() if theirs.phase == Phase.READY)
+        new = (volumes.find(self._replica.state, v.number) or self._adopted(v) for v in ready)
+        return [volume.path for volume in (*(pair.volume for pair in self.pairs()), *new)]
+
+    def reused(self, common: Reader | None, since_ms: int) -> list[Volume]:
+        """Return the old primary's volumes whose number has meant another volume here.
+
+        `common` has the records at the promotion, and `since_ms` is its recovery point.
+        """
+        state = self._replica.state
+        removed = volume_removal.removed(state)
+
+        def is_reused(theirs: Volume) -> bool:
+            own = volumes.find(state, theirs.number)
+            if own is None and common is not None:
+                own = volumes.find(common, theirs.number)
+            if own is None:
+                return theirs.number in removed and theirs.created_ms > since_ms
+            return own.created_ms != theirs.created_ms
+
+        return list(filter(is_reused, volumes.read_all(self.theirs)))
+
     async def carry_over(self) -> None:
         """Create the old primary's new volumes here, empty. Their keys must have been copied."""
         for theirs in self.new():
             own = volumes.find(self._replica.state, theirs.number)
             if own is None:
-                phase = Phase.CREATING if theirs.phase == Phase.READY else theirs.phase
-                own = replace(theirs, name=self._free_name(theirs), root=0, phase=phase)
+                own = self._adopted(theirs)
                 await self._replica.propose(commands.AdoptVolumes(volumes=(own,)))
             if theirs.phase == Phase.READY:
                 await self._administer(admin.VolumeCreate(name=own.name))
+
+    def _adopted(self, theirs: Volume) -> Volume:
+        phase = Phase.CREATING if theirs.phase == Phase.READY else theirs.phase
+        return replace(theirs, name=self._free_name(theirs), root=0, phase=phase)
 
     def _free_name(self, volume: Volume) -> str:
         if volumes.find_named(self._replica.state, volume.name) is None:
@@ -102,12 +133,18 @@ def list_removals(common: Reader, theirs: Reader, ours: Reader) -> Iterator[Unme
     """List the volumes that only one site has removed."""
     there, here = ({v.number for v in volumes.read_ready(state)} for state in (theirs, ours))
     for volume in volumes.read_ready(common):
-        name = volume.name
-        if (volume.number in here) == (volume.number in there):
-            continue
-        reason = (
-            f"the old primary removed it; if that is still wanted, run cfs volume remove {name}"
-            if volume.number in here
-            else "the promoted site removed it, so the old primary's files in it are deleted"
-        )
-        yield UnmergedChange(path=f"volume:{name}".encode(), change=SETTING, reason=reason)
+        if volume.number in here - there:
+            advice = f"if that is still wanted, run cfs volume remove {volume.name}"
+            yield _entry(volume, f"the old primary removed it; {advice}")
+        elif volume.number in there - here:
+            yield _entry(volume, _REMOVED_HERE)
+
+
+def list_removed_here(theirs: Reader, ours: Reader) -> list[UnmergedChange]:
+    """List the old primary's volumes that this site has removed, without a common state."""
+    removed = volume_removal.removed(ours)
+    return [_entry(v, _REMOVED_HERE) for v in volumes.read_ready(theirs) if v.number in removed]
+
+
+def _entry(volume: Volume, reason: str) -> UnmergedChange:
+    return UnmergedChange(path=f"volume:{volume.name}".encode(), change=SETTING, reason=reason)

@@ -32,7 +32,7 @@ from cfs.core.root.settings import read_settings
 from cfs.core.root.sites import SECRET_FOLLOWS, SITE_KEY, SetSite, SiteRecord, SiteRole, set_site
 from cfs.core.times import FUTURE_MS
 from cfs.fs.root.cluster.keys.rotation import check_no_keys_elsewhere
-from cfs.fs.root.sites.failback import Failback, require_mergeable
+from cfs.fs.root.sites.failback import Failback, merge_obstacle
 from cfs.fs.root.sites.failover import Failover
 from cfs.fs.root.sites.follower import Follower
 from cfs.fs.root.sites.source import Source
@@ -497,8 +497,8 @@ def test_a_failback_merges_nothing_from_a_reverted_primary(is_reverted, is_in_do
         await b.site_state.promote(b.site_state.record, 2, alone=True)
         await a.poll()
         advice = "mirror" if is_in_doubt else "--no-merge"
-        with pytest.raises(Refused, match=advice) if is_reverted else nullcontext():
-            require_mergeable(await b.call("site.state", None), b.site_state.record)
+        obstacle = merge_obstacle(await b.call("site.state", None), b.site_state.record)
+        assert advice in obstacle if is_reverted else not obstacle
 
     run(story)
 
