@@ -103,6 +103,37 @@ def test_applying_a_conflict_keeps_the_versions_of_both_sites(versioning, whole)
     with_sites(scenario)
 
 
+@pytest.mark.parametrize("is_deletion_later", [False, True])
+def test_an_applied_deletion_is_the_latest_version(is_deletion_later) -> None:
+    async def scenario(sites: Sites) -> None:
+        ino = (await sites.first.make_directories("/b")).ino
+        first = Site(sites.first, ino)
+        await write_setting(sites.first, first.bucket, "versioning", ENABLED)
+        for key in KEYS[:2]:
+            await first.put(key, "common")
+        await sites.diverge()
+        site_a, site_b = Site(sites.a, ino), Site(sites.b, ino)
+        for site in (site_b, site_a) if is_deletion_later else (site_a, site_b):
+            await trio.sleep(1)
+            for key in KEYS[:2]:
+                await (
+                    site.put(key, "b") if site is site_b else site.versions.remove(site.bucket, key)
+                )
+            await site.files.sync()
+        assert await sites.merge(Options(merge=True))
+        await sites.apply(b"/b")
+        for key in KEYS[:2]:
+            assert await site_b.tree.lookup(site_b.bucket, key) is None
+            history = await site_b.versions.of(site_b.bucket, key)
+            markers = [version.metadata.deleted for version in history]
+            assert (markers[0], sum(markers)) == (True, 1 if is_deletion_later else 2)
+            assert history[0].id == history[0].position
+            assert await site_b.versions.remove_version(site_b.bucket, key, history[0].id)
+            assert (await site_b.etags(key))[0] == "b"
+
+    with_sites(scenario)
+
+
 @pytest.mark.parametrize("both_changed", [False, True])
 def test_a_merge_adopts_the_policy_and_the_bucket_settings_that_protect(
     *, both_changed: bool
