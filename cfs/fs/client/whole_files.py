@@ -81,13 +81,17 @@ class WholeFiles:
         if not self.available or size > FILE_BYTES_MAX:
             return None
         check_not_snapshot(new.parent)
-        client, shard = self._client, shard_of(Ino(new.parent))
         directory = await self._names.getattr(new.parent)
-        await client.quotas.fetch_limits(shard, client.deadline())
-        if not client.quotas.may_create(shard, directory, new):
+        if await self.has_quota(directory, new):
             return None
         data = self._buffers.take(size)
-        return None if data is None else EarlyUpload(client, data, directory)
+        return None if data is None else EarlyUpload(self._client, data, directory)
+
+    async def has_quota(self, directory: Attr, new: meta.Create) -> bool:
+        """Return whether a quota may apply to a new file in a directory."""
+        client, shard = self._client, shard_of(Ino(directory.ino))
+        await client.quotas.fetch_limits(shard, client.deadline())
+        return not client.quotas.may_create(shard, directory, new)
 
     @asynccontextmanager
     async def uploading(self, upload: EarlyUpload) -> AsyncIterator[None]:

@@ -76,13 +76,17 @@ class Areas:
         attr = await self._routes.child(directory, ANNEX)
         return None if attr is None else Area(DirEntry(directory, ANNEX), attr, GATEWAY)
 
-    async def home(self, bucket: Bucket, route: Route) -> tuple[Area, bytes]:
+    async def home(
+        self, bucket: Bucket, route: Route, *, outside: bool = False
+    ) -> tuple[Area, bytes]:
         """Return the hidden directory in which the S3 gateway stores new state for an object key.
 
-        The key relative to that directory is returned with it.
+        The key relative to that directory is returned with it. `outside` means that the innermost
+        directory on the key's path is about to be removed.
         """
         if self._files.annexes.available:
-            return await self.make(bucket, route.guard.ino), route.rest(len(route.dentries))
+            depth = max(0, len(route.dentries) - outside)
+            return await self.make(bucket, route.directories[depth].ino), route.rest(depth)
         return await self.make(bucket, bucket.ino), route.rest(0)
 
     async def make(self, bucket: Bucket, directory: int) -> Area:

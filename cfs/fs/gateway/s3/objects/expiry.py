@@ -173,7 +173,7 @@ class Expiry:
                 raise _NotExpired
             await self._check_in_effect(bucket, rule)
 
-        removed = 0
+        removed, refused = 0, 0
         async for page in self._pages(bucket, rule):
             for entry in page.entries:
                 if rule.days and now_ms - entry.attr.btime_ns // 1_000_000 < rule.days * DAY_MS:
@@ -181,10 +181,17 @@ class Expiry:
                 with _skipping():
                     await check(entry.key, entry)
                     followed = bucket.with_trail()
-                    if await self._tree.lookup(followed, entry.key) is not None:
+                    if await self._tree.lookup(followed, entry.key) is None:
+                        continue
+                    with suppress_errno(errno.EDQUOT):  # other keys may have other quotas
                         # check again: the object may have been replaced since it was listed
                         await self._versions.remove(followed, entry.key, partial(check, entry.key))
                         removed += 1
+                        continue
+                    refused += 1
+        if refused:
+            error = f"a quota has no room for the delete markers of {refused} expired objects"
+            LOG.warning("s3_expiry_failed", bucket=bucket.name, rule=rule.id, error=error)
         return removed
 
     async def _expire_versions(

@@ -18,7 +18,7 @@ noncurrent version, or a second `null` version. A name here only gives a version
 Any number of requests may work on one key. Each removes exactly the inode that it looked up, and
 retries if another request has moved or removed it. A link here is removed only when its version is
 deleted, because a request that is about to replace the object relies on it. A version that becomes
-current again therefore has both links.
+current again therefore has both links. Whatever a quota may refuse is created before any removal.
 
 A user may delete a version if that user could remove it from the key's directory. Reading another
 user's version also needs read permission on the newest one, so that `chmod` protects a file's
@@ -30,14 +30,16 @@ from __future__ import annotations
 import errno
 import stat
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from cfs.core.api.meta import Attr, Caller
-from cfs.core.errors import FsError, suppress_errno
+from cfs.core.api.meta import Attr, Caller, Create
+from cfs.core.errors import CfsError, FsError, NoSpace, suppress_errno
 from cfs.core.meta import access
 from cfs.fs.client.description import describe
 from cfs.fs.client.files import Files
+from cfs.fs.client.names import RENAME_NOREPLACE
 from cfs.fs.gateway.s3.objects import keys
 from cfs.fs.gateway.s3.objects.metadata import (
     DERIVED_ID_CHARACTERS,
@@ -118,6 +120,10 @@ class VersionEntry(NamedTuple):
     def id_of(self, attr: Attr, metadata: ObjectMetadata) -> str:
         """Return the S3 version id that the entry's file has now."""
         return derived_id(attr) if self.surplus else metadata.id or self.id
+
+
+class _Replaced(Exception):
+    """Raised to retry a deletion whose object was replaced or removed concurrently."""
 
 
 def is_taken(kept: Iterable[VersionEntry], ino: int, metadata: ObjectMetadata) -> bool:
@@ -224,7 +230,8 @@ class Versions:
     async def retire(self, bucket: Bucket, key: bytes, condition: Condition) -> None:
         """Make a key's current version, if it has one, noncurrent behind an imported marker."""
         if await self._tree.lookup(bucket, key) is not None:
-            await self._displace(bucket, key, condition, ENABLED)
+            unlink = partial(self._unlink_current, bucket, key)
+            await self._displace(bucket, key, condition, unlink, ENABLED)
             await self._relocation.unblock(bucket, key)
 
     def _noncurrent_destination(self, bucket: Bucket, key: bytes, name: str) -> Destination:
@@ -274,9 +281,10 @@ class Versions:
         """
         version = await self._settle_id(bucket, key, attr)
         if versioning == SUSPENDED:
+            if version:  # first, because a quota may refuse the link
+                await self._keep(bucket, key, attr, ENABLED)
             await self._remove_null(bucket, key)
-            if not version:
-                return None
+            return None
         if not version and any(entry.ino == attr.ino for entry in await self._kept(bucket, key)):
             return None  # already linked, under an earlier mtime
         directory, _ = await self._enter(bucket, key)
@@ -325,12 +333,15 @@ class Versions:
             metadata.id = derived_id(file.attr)
         return metadata
 
-    async def _enter(self, bucket: Bucket, key: bytes) -> tuple[int, Caller | None]:
+    async def _enter(
+        self, bucket: Bucket, key: bytes, *, outside: bool = False
+    ) -> tuple[int, Caller | None]:
         """Return the directory for an S3 key's noncurrent versions, and credentials to write it."""
 
         async def enter() -> tuple[int, Caller | None]:
             areas = self._tree.areas
-            area, rest = await areas.home(bucket, await self._tree.route(bucket, key))
+            route = await self._tree.route(bucket, key)
+            area, rest = await areas.home(bucket, route, outside=outside)
             names = [keys.NONCURRENT, *keys.encode_hidden(rest)]
             return await areas.enter(area, names), area.principal.caller
 
@@ -469,31 +480,91 @@ class Versions:
     async def remove(self, bucket: Bucket, key: bytes, condition: Condition | None = None) -> str:
         """Delete an object; in a versioned bucket, return the id of the new delete marker."""
         began_ns = self.clock.time_ns()  # before that of a version which finds the key vacant
-        deleted, versioning = await self._displace(bucket, key, condition)
-        marker = await self._mark(bucket, key, versioning, began_ns) if versioning else ""
+        marker = ""
+
+        async def unlink(file: ObjectFile, versioning: str) -> bool:
+            nonlocal marker
+            if not versioning or not await self._needs_marker_first(bucket, file, versioning):
+                return await self._unlink_current(bucket, key, file, versioning)
+            with suppress(_Replaced):
+                marker = await self._mark(bucket, key, versioning, began_ns, file)
+            return bool(marker)
+
+        deleted, versioning = await self._displace(bucket, key, condition, unlink)
+        if versioning and not marker:
+            try:
+                marker = await self._mark(bucket, key, versioning, began_ns)
+            except (FsError, NoSpace):  # such as a quota that was set a moment ago
+                if deleted is not None:
+                    with suppress(CfsError):
+                        await self._restore(bucket, key)
+                raise
         if deleted is not None:
             if versioning:
                 await self._hide(bucket, key, deleted.attr.ino)
             await self._relocation.unblock(bucket, key)
         return marker
 
-    async def _mark(self, bucket: Bucket, key: bytes, versioning: str, time_ns: int) -> str:
-        """Store a delete marker; return its id."""
-        if versioning == SUSPENDED:
-            await self._remove_null(bucket, key)  # a key has at most one `null` version
+    async def _needs_marker_first(self, bucket: Bucket, file: ObjectFile, versioning: str) -> bool:
+        """Return whether a deletion could not be undone, or a quota may refuse its marker."""
+        if versioning == SUSPENDED or stat.S_ISDIR(file.attr.mode):
+            return True
+        parent, owner = await self._files.getattr(file.dentry.parent), bucket.principal
+        new = Create(parent=parent.ino, name=b"", mode=0, uid=owner.uid, gid=owner.gid)
+        return await self._files.whole_files.has_quota(parent, new)
+
+    async def _mark(
+        self,
+        bucket: Bucket,
+        key: bytes,
+        versioning: str,
+        time_ns: int,
+        current: ObjectFile | None = None,
+    ) -> str:
+        """Store a delete marker; return its id. Raises _Replaced.
+
+        `current` and a `null` version go only when the marker exists under a temporary name.
+        """
         time_ns = max(time_ns, await self._newest_ns(bucket, key, None) + 1)
+        if current is not None:
+            await self._settle_id(bucket, key, current.attr)
+            time_ns = max(time_ns, await self._newest_ns(bucket, key, current.attr) + 1)
         version = self._new_id(time_ns) if versioning == ENABLED else ""
         name = version or newest_first(time_ns) + NULL
+
+        async def make_way(_existing: Attr | None) -> None:
+            nonlocal current
+            if current is not None:
+                with suppress_errno(errno.ENOENT):
+                    if await self._unlink_current(bucket, key, current, versioning):
+                        current = None
+            if current is not None:
+                raise _Replaced
+            if versioning == SUSPENDED:
+                await self._remove_null(bucket, key)  # a key has at most one `null` version
+
+        async def find() -> Location:
+            is_folder = current is not None and stat.S_ISDIR(current.attr.mode)
+            directory, caller = await self._enter(bucket, key, outside=is_folder)
+            location = Location(directory, name.encode(), bucket.principal, caller)
+            if current is None and versioning == ENABLED:
+                return location
+            return location._replace(keep=make_way, discards=True)
+
+        destination = Destination(find, clean_up=partial(self._tree.clean_up, bucket, key))
         marker = ObjectMetadata(id=version, deleted=True, etag=EMPTY)
-        await self._writer.put_bytes(
-            self._noncurrent_destination(bucket, key, name), b"", marker, {}
-        )
+        await self._writer.put_bytes(destination, b"", marker, {})
         return version or NULL
 
     async def _displace(
-        self, bucket: Bucket, key: bytes, condition: Condition | None, forced: str = ""
+        self,
+        bucket: Bucket,
+        key: bytes,
+        condition: Condition | None,
+        unlink: Callable[[ObjectFile, str], Awaitable[bool]],
+        forced: str = "",
     ) -> tuple[ObjectFile | None, str]:
-        """Unlink the current object, keeping it as a noncurrent version in a versioned bucket.
+        """Check the current object and pass it to `unlink`, until that finds it still in place.
 
         Also returns the versioning that applied: `forced`, or else the bucket's.
         """
@@ -510,20 +581,25 @@ class Versions:
                     await self._tree.check_removable(bucket, key, file)
                 if condition is not None:
                     await condition(file)
-                if versioning and stat.S_ISREG(file.attr.mode):
-                    await self._keep(bucket, key, file.attr, versioning)
-                removed = await self._tree.remove_found(bucket, key, file)
+                removed = await unlink(file, versioning)
                 if removed or not (versioning or condition or file.hidden):  # or it was replaced
                     return file, versioning
         raise busy()
+
+    async def _unlink_current(
+        self, bucket: Bucket, key: bytes, file: ObjectFile, versioning: str
+    ) -> bool:
+        """Unlink an object, keeping it in a versioned bucket; False if it was replaced."""
+        if versioning and stat.S_ISREG(file.attr.mode):
+            await self._keep(bucket, key, file.attr, versioning)
+        return await self._tree.remove_found(bucket, key, file)
 
     async def _hide(self, bucket: Bucket, key: bytes, ino: int) -> None:
         """Hide an S3 object version that became current while a delete marker was being written."""
         file = await self._tree.lookup(bucket, key)
         if file is not None and file.attr.ino == ino and stat.S_ISREG(file.attr.mode):
             with suppress_errno(errno.ENOENT):
-                await self._keep(bucket, key, file.attr, ENABLED)
-                await self._tree.remove_found(bucket, key, file)
+                await self._unlink_current(bucket, key, file, ENABLED)
 
     async def remove_version(
         self, bucket: Bucket, key: bytes, version: str, condition: Condition | None = None
@@ -545,6 +621,8 @@ class Versions:
                     with suppress_errno(errno.ENOENT):  # or it would inherit the id
                         await self._settle_id(bucket, key, current.attr)
                 await self._promote_previous(bucket, key, file)
+                if marker:
+                    await self._uncover_previous(bucket, key, file)
                 await self._unlink_all(bucket, key, file.attr.ino)
         await retry_on_enoent(lambda: self._restore(bucket, key))
         await self._tree.clean_up(bucket, key)  # see `leftovers`
@@ -573,6 +651,25 @@ class Versions:
             async with self._unfinished.name(parent) as unfinished:
                 await self._files.link(older[0].ino, parent, unfinished)
                 await self._files.rename(parent, unfinished, parent, name, replaces=file.attr.ino)
+            await self._confirm(bucket, key, older[0])
+
+    async def _uncover_previous(self, bucket: Bucket, key: bytes, marker: ObjectFile) -> None:
+        """Replace a current delete marker with its predecessor, whose link a quota may refuse.
+
+        A concurrent request that changes the key wins; `_restore` handles the remaining cases.
+        """
+        kept = await self._kept(bucket, key)
+        older = [entry for entry in kept if entry.ino != marker.attr.ino]
+        if not older or kept[0].ino != marker.attr.ino or await self._tree.lookup(bucket, key):
+            return
+        with suppress_errno(errno.ENOENT, errno.EEXIST):
+            if await self._is_marker(older[0].ino):
+                return
+            parent, name, *_ = await self._tree.prepare_location(bucket, key)
+            async with self._unfinished.name(parent) as unfinished:
+                await self._files.link(older[0].ino, parent, unfinished)
+                await self._unlink_all(bucket, key, marker.attr.ino)
+                await self._files.rename(parent, unfinished, parent, name, RENAME_NOREPLACE)
             await self._confirm(bucket, key, older[0])
 
     async def _unlink_all(self, bucket: Bucket, key: bytes, ino: int) -> None:
