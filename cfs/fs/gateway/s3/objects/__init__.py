@@ -15,6 +15,7 @@ metadata      object metadata, in an extended attribute
 reading       reads objects and ranges
 writing       stores objects atomically
 unfinished    temporary names for files and directories under construction
+exclusion     locks on directories, for steps that must not overlap
 leftovers     entries that remain in a bucket without objects
 permissions   the owner, mode and ACLs that are decided for a new file
 inheritance   the owner, mode and POSIX ACL that a new file inherits

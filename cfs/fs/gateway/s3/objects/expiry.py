@@ -230,13 +230,13 @@ class Expiry:
             ):
                 with _skipping():
                     unchanged = partial(check, version, is_filtered=True)
-                    await self._versions.remove_version(bucket, key, version.id, unchanged)
+                    await self._versions.expire(bucket, key, version.id, unchanged)
                     deleted += 1
                     continue
             newer.add(version.attr.ino)
         if (rule.markers or is_old) and removed and deleted == len(older):
             unchanged = partial(check, versions[0], is_filtered=False)
-            await self._versions.remove_version(bucket, key, versions[0].id, unchanged)
+            await self._versions.expire(bucket, key, versions[0].id, unchanged)
             deleted += 1
         return deleted
 
@@ -255,9 +255,9 @@ class Expiry:
         `newer` holds the inodes from which its age and its rank were counted.
         """
         # A version that became current again is kept, and so is another with the id `null`.
-        if not found.older or found.attr.ino != judged.attr.ino:
-            raise _NotExpired
         current = await self._tree.lookup(bucket, judged.key)
+        if found.attr.ino != judged.attr.ino or (current and current.attr.ino == found.attr.ino):
+            raise _NotExpired
         present = {entry.ino for entry in await self._versions.names(bucket, judged.key)}
         if not newer <= present | {current.attr.ino if current else 0}:
             raise _NotExpired
@@ -283,9 +283,12 @@ class Expiry:
 def _skipping() -> Iterator[None]:
     """Suppress the errors that make an S3 lifecycle rule skip an object.
 
-    Such an object is unexpired, already deleted, or protected from the rule's author.
+    Such an object is unexpired, deleted, being changed, or protected from the rule's author.
     """
-    with suppress(_NotExpired), suppress_errno(errno.ENOENT, errno.EACCES, errno.EPERM):
+    with (
+        suppress(_NotExpired),
+        suppress_errno(errno.ENOENT, errno.EAGAIN, errno.EACCES, errno.EPERM),
+    ):
         yield
 
 

@@ -16,7 +16,7 @@ import errno
 import itertools
 import stat
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import NamedTuple
 from urllib.parse import quote, unquote_to_bytes
@@ -24,7 +24,7 @@ from urllib.parse import quote, unquote_to_bytes
 import msgspec
 import trio
 
-from cfs.core.api.meta import Attr, LockKind
+from cfs.core.api.meta import Attr
 from cfs.core.api.object_events import Cause
 from cfs.core.errors import CfsError, FsError, suppress_errno
 from cfs.core.formats import UNREADABLE
@@ -33,6 +33,7 @@ from cfs.fs.client.description import describe
 from cfs.fs.client.files import Files
 from cfs.fs.client.notifying import caused_by
 from cfs.fs.gateway.s3.objects import keys, leftovers
+from cfs.fs.gateway.s3.objects.exclusion import locked
 from cfs.fs.gateway.s3.objects.metadata import (
     PARTS_MAX,
     ObjectMetadata,
@@ -153,7 +154,6 @@ class Uploads:
         self._writer = writer
         self._versions = versions
         self._entropy = entropy
-        self._owners = itertools.count(1)
 
     async def begin(self, bucket: Bucket, key: bytes, record: Record) -> str:
         """Start a multipart upload and return its id. Raises AccessDenied."""
@@ -321,10 +321,9 @@ class Uploads:
     @asynccontextmanager
     async def _locked(self, upload: Upload) -> AsyncIterator[None]:
         """Lock an upload against completion or abort by any gateway. Raises NoSuchUpload."""
-        lock = partial(self._files.setlk, upload.directory.ino, next(self._owners), 0, 0)
-        try:
+        async with AsyncExitStack() as held:
             try:
-                await lock(LockKind.WRITE, 0, wait=True, flock=True)
+                await held.enter_async_context(locked(self._files, upload.directory.ino))
             except FsError as error:
                 if error.errno != errno.ENOENT:
                     raise
@@ -332,9 +331,6 @@ class Uploads:
                     "NoSuchUpload", f"upload {upload.id} was just completed or aborted"
                 ) from None
             yield
-        finally:
-            with trio.CancelScope(shield=True), suppress(CfsError):
-                await lock(LockKind.NONE, 0, wait=False, flock=True)
 
     @asynccontextmanager
     async def _counted_once(self, parts: list[Part]) -> AsyncIterator[None]:

@@ -30,17 +30,18 @@ from __future__ import annotations
 import errno
 import stat
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import NamedTuple
 
-from cfs.core.api.meta import Attr, Caller, Create
+from cfs.core.api.meta import Attr, Caller, Create, LockKind
 from cfs.core.errors import CfsError, FsError, NoSpace, suppress_errno
 from cfs.core.meta import access
 from cfs.fs.client.description import describe
 from cfs.fs.client.files import Files
 from cfs.fs.client.names import RENAME_NOREPLACE
 from cfs.fs.gateway.s3.objects import keys
+from cfs.fs.gateway.s3.objects.exclusion import locked
 from cfs.fs.gateway.s3.objects.metadata import (
     DERIVED_ID_CHARACTERS,
     EMPTY,
@@ -610,24 +611,57 @@ class Versions:
         """
         await self._tree.check_writable(bucket, key)
         marker = False
-        with suppress_errno(errno.ENOENT):
-            if (file := await self._lookup(bucket, key, version)) is not None:
-                await self._tree.check_removable(bucket, key, file)
-                if condition is not None:
-                    await condition(file)
-                await self._check_unlocked(file.attr.ino)
-                marker = (await read_metadata(self._files, file.attr)).deleted
-                if file.older and (current := await self._tree.lookup(bucket, key)):
-                    with suppress_errno(errno.ENOENT):  # or it would inherit the id
-                        await self._settle_id(bucket, key, current.attr)
-                await self._promote_previous(bucket, key, file)
-                if marker:
-                    await self._uncover_previous(bucket, key, file)
-                await self._unlink_all(bucket, key, file.attr.ino)
-        await retry_on_enoent(lambda: self._restore(bucket, key))
+        async with AsyncExitStack() as held:
+            with suppress_errno(errno.ENOENT):
+                if (file := await self._lookup(bucket, key, version)) is not None:
+                    await self._hold_off_expiry(held, bucket, key, file)
+                    await self._prepare_removal(bucket, key, file, condition)
+                    marker = (await read_metadata(self._files, file.attr)).deleted
+                    await self._promote_previous(bucket, key, file)
+                    if marker:
+                        await self._uncover_previous(bucket, key, file)
+                    await self._unlink_all(bucket, key, file.attr.ino)
+            await retry_on_enoent(lambda: self._restore(bucket, key))
         await self._tree.clean_up(bucket, key)  # see `leftovers`
         await self._relocation.unblock(bucket, key)
         return marker
+
+    async def expire(self, bucket: Bucket, key: bytes, version: str, condition: Condition) -> None:
+        """Delete a noncurrent version; no other version is deleted from `condition` until then.
+
+        Raises EAGAIN if one is being deleted.
+        """
+        await self._tree.check_writable(bucket, key)
+        with suppress_errno(errno.ENOENT):
+            if (file := await self._older(bucket, key, version)) is not None:
+                async with locked(self._files, file.dentry.parent, wait=False):
+                    await self._prepare_removal(bucket, key, file, condition)
+                    # A current name stays: gateways of earlier releases take no lock.
+                    for entry in await self._kept(bucket, key):
+                        if entry.ino == file.attr.ino:
+                            await self._unlink(entry)
+        await self._tree.clean_up(bucket, key)
+
+    async def _hold_off_expiry(
+        self, held: AsyncExitStack, bucket: Bucket, key: bytes, file: ObjectFile
+    ) -> None:
+        """Keep a key's other versions from expiring while `file`, which ages them, is deleted."""
+        others = await self.names(bucket, key, file.attr.ino)
+        for directory in sorted({entry.parent for entry in others}):
+            with suppress_errno(errno.ENOENT):
+                await held.enter_async_context(locked(self._files, directory, LockKind.READ))
+
+    async def _prepare_removal(
+        self, bucket: Bucket, key: bytes, file: ObjectFile, condition: Condition | None
+    ) -> None:
+        """Check that a version may be deleted, and keep the current one from inheriting its id."""
+        await self._tree.check_removable(bucket, key, file)
+        if condition is not None:
+            await condition(file)
+        await self._check_unlocked(file.attr.ino)
+        if file.older and (current := await self._tree.lookup(bucket, key)):
+            with suppress_errno(errno.ENOENT):
+                await self._settle_id(bucket, key, current.attr)
 
     async def _check_unlocked(self, ino: int) -> None:
         """Refuse to remove any link of a locked version; the shard protects only the last link."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -18,6 +19,7 @@ from cfs.core.errors import FsError
 from cfs.fs.gateway.s3.objects import order
 from cfs.fs.gateway.s3.objects.settings import DAY_MS
 from cfs.net.keyed_locks import KeyedLocks
+from tests.unit.fs.gateway.s3.mounted import Mount
 from tests.unit.fs.gateway.s3.served import BOTH_LAYOUTS, Served
 from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
 from tests.unit.fs.gateway.s3.test_settings import next_millisecond, sweep
@@ -256,6 +258,77 @@ def test_a_rule_spares_the_object_that_replaces_an_old_one(s3, served, here) -> 
     with before(served, "unlink", lambda: s3.put_object(**here, Body=b"new")):
         sweep(served, arrived_ns, days=2)
     assert body_of(s3, **here) == b"new"
+
+
+@pytest.fixture(params=["version", "marker"])
+def successor(request: pytest.FixtureRequest, s3: Any, here: dict[str, str]) -> str:
+    """Store a version that a lifecycle rule will expire; return the id of what replaced it."""
+    set_versioning(s3, here["Bucket"])
+    rule = {"Prefix": "", "Status": "Enabled", "NoncurrentVersionExpiration": {"NoncurrentDays": 1}}
+    s3.put_bucket_lifecycle_configuration(
+        Bucket=here["Bucket"], LifecycleConfiguration={"Rules": [rule]}
+    )
+    s3.put_object(**here, Body=b"good")
+    return (s3.put_object if request.param == "version" else s3.delete_object)(**here)["VersionId"]
+
+
+@contextmanager
+def meanwhile(served: Served, operation: str, other: Callable[[], object]) -> Iterator[None]:
+    """Like `before`, but the first request goes on as soon as the other waits for a lock."""
+    files, settled, running = served.gateway.expiry._files, threading.Event(), []
+    setlk = files.setlk
+
+    async def watched(*arguments: Any, wait: bool, **more: Any) -> None:
+        if running and wait:
+            try:
+                return await setlk(*arguments, wait=False, **more)
+            except FsError:
+                settled.set()
+        return await setlk(*arguments, wait=wait, **more)
+
+    def start() -> None:
+        running.append(True)
+        pool.submit(other).add_done_callback(lambda _: settled.set())
+        assert settled.wait(60)
+
+    with (
+        mock.patch.object(files, "setlk", watched),
+        ThreadPoolExecutor(1) as pool,
+        before(served, operation, start),
+    ):
+        yield
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_rule_deletes_no_version_after_it_became_current(
+    s3, served, here, successor, is_replaced
+) -> None:
+    seen = []
+
+    def roll_back() -> None:
+        s3.delete_object(**here, VersionId=successor)
+        if is_replaced:
+            s3.put_object(**here, Body=b"new")
+        seen.append(versions_of(s3, here["Bucket"]))
+
+    with meanwhile(served, "unlink", roll_back):
+        sweep(served, next_millisecond(), days=2)
+    assert seen == [versions_of(s3, here["Bucket"])]
+
+
+def test_a_rule_spares_a_version_that_is_becoming_current(s3, served, here, successor) -> None:
+    with before(served, "link", lambda: sweep(served, next_millisecond(), days=2)):
+        s3.delete_object(**here, VersionId=successor)
+    assert body_of(s3, **here) == b"good"
+
+
+@pytest.mark.usefixtures("successor")
+def test_a_rule_brings_back_no_file_that_a_program_removed(s3, served, here) -> None:
+    for body in (b"older", b"removed"):
+        s3.put_object(**here, Body=body)
+    Mount(served, here["Bucket"]).remove(here["Key"])
+    sweep(served, next_millisecond(), days=2)
+    assert (keys_of(s3, here["Bucket"]), len(versions_of(s3, here["Bucket"]))) == ([], 1)
 
 
 def test_concurrent_deletes_of_all_but_the_first_version(s3, bucket) -> None:

@@ -1,0 +1,33 @@
+"""File locks on directories, by which the requests of all gateways exclude each other.
+
+Programs cannot hold such a lock against a gateway: Linux keeps a directory's locks in one mount.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+
+import trio
+
+from cfs.core.api.meta import LockKind
+from cfs.core.errors import CfsError
+from cfs.fs.client.files import Files
+
+_OWNERS = itertools.count(1)
+
+
+@asynccontextmanager
+async def locked(
+    files: Files, directory: int, kind: int = LockKind.WRITE, *, wait: bool = True
+) -> AsyncIterator[None]:
+    """Hold a lock on a directory. Raises ENOENT, and EAGAIN without `wait`."""
+    lock = partial(files.setlk, directory, next(_OWNERS), 0, 0)
+    try:
+        await lock(kind, 0, wait=wait, flock=True)
+        yield
+    finally:
+        with trio.CancelScope(shield=True), suppress(CfsError):
+            await lock(LockKind.NONE, 0, wait=False, flock=True)
