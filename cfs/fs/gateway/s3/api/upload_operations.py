@@ -161,6 +161,8 @@ class UploadOperations:
         if file is None:
             raise error
         metadata = await read_metadata(self._objects.files, file.attr)
+        if metadata.upload != request.query["uploadId"]:  # another upload can have the same parts
+            raise error
         if not metadata.parts or metadata.etag != joined_etag(
             [part.etag.strip('"') for part in wanted]
         ):

@@ -228,6 +228,18 @@ def test_upload_listings_with_pages_and_a_delimiter(s3, bucket, size):
 
 
 @pytest.mark.slow
+def test_only_the_upload_that_made_an_object_counts_as_completed(s3, bucket):
+    done, aborted, empty = (begin(s3, bucket) for _ in range(3))
+    parts = send(s3, done, [b"same"])
+    send(s3, aborted, [b"same"])
+    etag = complete(s3, done, parts)["ETag"]
+    s3.abort_multipart_upload(**aborted)
+    assert code_of(complete, s3=s3, upload=aborted, parts=parts) == "NoSuchUpload"
+    assert code_of(complete, s3=s3, upload=empty, parts=parts) == "InvalidPart"
+    s3.list_parts(**empty)
+    assert complete(s3, done, parts)["ETag"] == etag
+
+
 def test_an_upload_completed_twice_at_once_is_complete(s3, served, bucket):
     for _ in range(5):
         upload = begin(s3, bucket)
