@@ -29,13 +29,14 @@ from cfs.fs.gateway.s3.auth.access import AccessTable
 from cfs.fs.gateway.s3.auth.users import key_of_user
 from cfs.fs.gateway.s3.objects.buckets import Buckets
 from cfs.fs.gateway.s3.objects.settings import (
+    ENABLED,
+    SUSPENDED,
     BucketConfiguration,
     LockConfiguration,
     read_settings,
     write_setting,
 )
 from cfs.fs.gateway.s3.objects.tree import GATEWAY, Bucket
-from cfs.fs.gateway.s3.objects.versions import ENABLED, SUSPENDED
 from cfs.fs.gateway.s3.protocol.documents import Element, document
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.local_s3 import documents

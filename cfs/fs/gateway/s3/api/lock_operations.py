@@ -21,9 +21,9 @@ from cfs.fs.gateway.s3.auth.authorization import limited_key
 from cfs.fs.gateway.s3.objects import locks
 from cfs.fs.gateway.s3.objects.buckets import principal_of
 from cfs.fs.gateway.s3.objects.locks import OFF, ON
-from cfs.fs.gateway.s3.objects.settings import LockConfiguration, write_setting
+from cfs.fs.gateway.s3.objects.settings import ENABLED, LockConfiguration, change_setting
 from cfs.fs.gateway.s3.objects.tree import ObjectFile, retry_on_enoent
-from cfs.fs.gateway.s3.objects.versions import ENABLED, Condition
+from cfs.fs.gateway.s3.objects.versions import Condition
 from cfs.fs.gateway.s3.protocol.documents import Content, Element, Tree, parse
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.request import S3Request, xml
@@ -61,9 +61,7 @@ class LockOperations:
         )
         locks.check_available(self._files)
         bucket = await self._buckets.open(request, writes=True)
-        if bucket.settings.versioning != ENABLED:
-            raise S3Error("InvalidBucketState", f"enable versioning on bucket {bucket.name} first")
-        await write_setting(self._files, bucket, "lock", lock)
+        await change_setting(self._files, bucket, "lock", lock)
         return Response()
 
     # --- objects

@@ -12,9 +12,13 @@ from cfs.fs.gateway.s3.auth.admitted import ENFORCED, OWNERSHIPS
 from cfs.fs.gateway.s3.auth.authorization import limited_key
 from cfs.fs.gateway.s3.auth.grants import OWNER, PRIVATE, READ, READ_ACP, Grants
 from cfs.fs.gateway.s3.objects import locks
-from cfs.fs.gateway.s3.objects.settings import LockConfiguration, read_settings, write_setting
+from cfs.fs.gateway.s3.objects.settings import (
+    ENABLED,
+    LockConfiguration,
+    change_setting,
+    read_settings,
+)
 from cfs.fs.gateway.s3.objects.tree import Bucket, busy
-from cfs.fs.gateway.s3.objects.versions import ENABLED
 from cfs.fs.gateway.s3.protocol.documents import parse
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.request import S3Request
@@ -85,7 +89,7 @@ class NewBucket(NamedTuple):
     async def apply(self, files: Files, bucket: Bucket) -> None:
         """Apply the options to a newly created bucket; durable on return."""
         for name, value in (self.defaults | self.settings).items():
-            await write_setting(files, bucket, name, value)
+            await change_setting(files, bucket, name, value)
         if self.acl is not None:
             attr = await files.getattr(bucket.ino)
             if not await grants.apply(files, attr, self.acl, bucket.principal.caller):

@@ -11,12 +11,13 @@ from cfs.fs.gateway.s3.api.cors import METHODS
 from cfs.fs.gateway.s3.api.lifecycle import read_rules, rule_elements
 from cfs.fs.gateway.s3.api.members import TRANSITION_MINIMUM, VALUES
 from cfs.fs.gateway.s3.objects.settings import (
+    ENABLED,
+    SUSPENDED,
     BucketConfiguration,
     CorsRule,
+    change_setting,
     show_settings,
-    write_setting,
 )
-from cfs.fs.gateway.s3.objects.versions import ENABLED, SUSPENDED
 from cfs.fs.gateway.s3.protocol.documents import Content, Tree, parse
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.request import S3Request, xml
@@ -40,7 +41,7 @@ class SettingsOperations:
     async def _change(self, request: S3Request, **changes: Any) -> Response:
         bucket = await self._buckets.open(request, writes=True)
         for name, value in changes.items():
-            await write_setting(self._files, bucket, name, value)
+            await change_setting(self._files, bucket, name, value)
         return Response(status=200 if request.http.method == "PUT" else 204)
 
     async def _body(self, request: S3Request) -> bytes:
@@ -61,8 +62,6 @@ class SettingsOperations:
         status = document.get("Status").strip()
         if status not in {ENABLED, SUSPENDED}:
             raise S3Error("MalformedXML", f"Status must be {ENABLED} or {SUSPENDED}")
-        if status != ENABLED and (await self._buckets.open(request, writes=True)).settings.lock:
-            raise S3Error("InvalidBucketState", "a bucket with Object Lock must keep versioning")
         return await self._change(request, versioning=status)
 
     # --- tags

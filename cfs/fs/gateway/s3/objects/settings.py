@@ -19,11 +19,13 @@ from cfs.core.formats import UNREADABLE
 from cfs.core.meta import access
 from cfs.fs.client.bucket_settings import PREFIX
 from cfs.fs.client.files import Files
+from cfs.fs.gateway.s3.objects.exclusion import locked
 from cfs.fs.gateway.s3.objects.routes import Bucket
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 
 XATTR_BYTES_MAX = 64 << 10
 DAY_MS = 86_400_000
+ENABLED, SUSPENDED = "Enabled", "Suspended"
 
 
 class CorsRule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -173,6 +175,21 @@ async def check_owner(files: Files, bucket: Bucket) -> None:
     attr, principal = await files.getattr(bucket.ino), bucket.principal
     if principal.caller is not None and principal.uid != attr.uid:
         raise S3Error("AccessDenied", f"bucket {bucket.name} belongs to another user")
+
+
+async def change_setting(files: Files, bucket: Bucket, name: str, value: Any) -> None:
+    """Like `write_setting`, but Object Lock needs versioning. Raises InvalidBucketState."""
+    if name not in {"lock", "versioning"}:
+        await write_setting(files, bucket, name, value)
+        return
+    await check_owner(files, bucket)
+    async with locked(files, bucket.ino):
+        settings = await read_settings(files, bucket.ino)
+        if name == "lock" and settings.versioning != ENABLED:
+            raise S3Error("InvalidBucketState", f"enable versioning on bucket {bucket.name} first")
+        if name == "versioning" and value != ENABLED and settings.lock is not None:
+            raise S3Error("InvalidBucketState", "a bucket with Object Lock must keep versioning")
+        await write_setting(files, bucket, name, value)
 
 
 async def write_setting(files: Files, bucket: Bucket, name: str, value: Any) -> None:

@@ -59,7 +59,7 @@ from cfs.fs.gateway.s3.objects.metadata import (
     stored_metadata,
 )
 from cfs.fs.gateway.s3.objects.relocation import Relocation
-from cfs.fs.gateway.s3.objects.settings import read_settings
+from cfs.fs.gateway.s3.objects.settings import ENABLED, SUSPENDED, read_settings
 from cfs.fs.gateway.s3.objects.tree import (
     TRIES,
     Bucket,
@@ -78,7 +78,6 @@ from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.net.ports import Entropy, WallClock
 
 NULL = "null"
-ENABLED, SUSPENDED = "Enabled", "Suspended"
 
 Condition = Callable[[ObjectFile], Awaitable[None]]
 """Callback that raises unless an S3 object's file may be deleted."""

@@ -13,6 +13,8 @@ from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.auth import policy
 from cfs.fs.gateway.s3.objects.metadata import ObjectMetadata, read_metadata
 from cfs.fs.gateway.s3.objects.settings import (
+    ENABLED,
+    SUSPENDED,
     BucketConfiguration,
     LockConfiguration,
     PublicAccessBlock,
@@ -20,7 +22,7 @@ from cfs.fs.gateway.s3.objects.settings import (
     write_setting,
 )
 from cfs.fs.gateway.s3.objects.tree import GATEWAY, Bucket, Tree
-from cfs.fs.gateway.s3.objects.versions import ENABLED, SUSPENDED, Versions
+from cfs.fs.gateway.s3.objects.versions import Versions
 from cfs.fs.gateway.s3.objects.writing import Writer
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.root.sites.merge_plan import Options

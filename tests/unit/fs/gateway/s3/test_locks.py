@@ -16,6 +16,8 @@ from cfs.core.ids import ROOT_INO
 from cfs.fs.gateway.s3.objects import locks
 from tests.unit.fs.gateway.s3.test_acls import store
 from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
+from tests.unit.fs.gateway.s3.test_races import meanwhile
+from tests.unit.fs.gateway.s3.test_versions import set_versioning
 from tests.unit.fs.gateway.s3.users import Users, may
 
 UNTIL = datetime(2100, 1, 1, tzinfo=UTC)
@@ -206,3 +208,17 @@ def test_a_repeated_completion_locks_what_the_first_left_unlocked(users: Users, 
         assert code_of(complete) == "ServiceUnavailable"
     complete()
     assert s3.get_object_legal_hold(Bucket=locked, Key="k")["LegalHold"] == {"Status": "ON"}
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_object_lock_and_suspended_versioning_exclude_each_other(s3, served, bucket, order) -> None:
+    set_versioning(s3, bucket)
+    other, codes = served.client(url=served.second_url()), []
+    lock = {"Bucket": bucket, "ObjectLockConfiguration": {"ObjectLockEnabled": "Enabled"}}
+    first, second = (
+        lambda client: client.put_object_lock_configuration(**lock),
+        lambda client: set_versioning(client, bucket, "Suspended"),
+    )[::order]
+    with meanwhile(served, "setxattr", lambda: codes.append(code_of(lambda: second(s3)))):
+        first(s3)
+    assert codes == [code_of(lambda: second(other))] == ["InvalidBucketState"]
