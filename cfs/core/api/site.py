@@ -25,6 +25,8 @@ class CreateRecoveryPoint(msgspec.Struct, frozen=True, array_like=True, kw_only=
     shown: int = 0
     received: int = 0
     """The last point that the caller has begun to copy, with its keys and rights; 0 if unknown."""
+    recorded_term: int = 0
+    """See `SiteRecord.recorded_term`."""
 
 
 class RecoveryPoint(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -42,6 +44,8 @@ class RecoveryPoint(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     next_snapshot: int
     quota_version: int
     quota_base: int
+    recorded: bool = False
+    """Whether the primary has recorded the number, so that only a revert can make it forget it."""
 
 
 class GetSite(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -85,6 +89,12 @@ class Site(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Whether the site's metadata mirror may have later changes than the site."""
     period_s: float = 0
     """The site's `site_period_s`, which counts at a secondary; 0 from an earlier release."""
+    recorded_term: int = 0
+    """See `SiteRecord.recorded_term`."""
+    handed: int | None = None
+    """See `SiteRecord.handed`; None from an earlier release."""
+    notices_reverts: bool = False
+    """Whether the site's software goes on hold if its secondary has a point that it has lost."""
 
 
 class Demote(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -154,3 +164,5 @@ class Introduce(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Send the peer site an invitation to this site, so that it can call back."""
 
     invitation: str
+    shown: int = 0
+    """The caller's current recovery point, or 0."""

@@ -92,6 +92,15 @@ def is_rolled_back(kv: Reader) -> bool:
     return is_held(kv) or any(hold.spec["moment"] == moment for hold in _holds(kv))
 
 
+def covers(kv: Reader, point: int, now_ms: int) -> bool:
+    """Return whether a hold protects the secondary's recovery point, or its release gave it up.
+
+    A release says nothing about a point that was served after it, and lost in another revert.
+    """
+    is_later = any(hold.updated_ms < point <= now_ms for hold in _holds(kv))
+    return is_held(kv) or (is_rolled_back(kv) and not is_later)
+
+
 def release(kv: Writer, command: ReleaseHold) -> int:
     """End a hold. Returns 0 if it had ended already."""
     hold = read(kv)

@@ -109,7 +109,12 @@ class SiteRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     opening: int = 0
     """The progress of this site's promotion to primary; see `PromotionPhase`."""
     issued: Annotated[int, Since(levels.ISSUED_POINTS)] = 0
-    """No recovery point that this site has served since its promotion is higher; 0 if unknown."""
+    """No recovery point that this site has served since it last received one is higher.
+
+    It is 0 if there is none, or if the feature level was too low to record it.
+    """
+    recorded_term: Annotated[int, Since(levels.ISSUED_POINTS)] = 0
+    """The term in which the last recovery point arrived, if its primary had recorded it; else 0."""
 
 
 records.add_kind(SiteRecord)
@@ -156,12 +161,13 @@ def follows(kv: Reader) -> str:
     return site.peer if site is not None and site.role != SiteRole.WRITES else ""
 
 
-def is_lost_point(point: int, *, moment: int, issued: int) -> bool:
+def is_lost_point(point: int, *, moment: int, issued: int, recorded: bool = False) -> bool:
     """Return whether a recovery point at the other site proves that a primary has gone back.
 
     `moment` and `issued` are those of the primary, which records each point before it serves it.
+    If the other site knows that the point was `recorded`, the lack of any record is proof too.
     """
-    return 0 < issued < point != moment
+    return (recorded or issued > 0) and issued < point != moment
 
 
 def at_primary(apply: Callable[[Writer, _C], int]) -> Callable[[Writer, _C], int]:

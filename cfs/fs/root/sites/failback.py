@@ -528,7 +528,9 @@ async def _remove_if_empty(aside: SetAside) -> None:
 
 def merge_obstacle(remote: Site, site: SiteRecord) -> str:
     """Return the refusal of a merge if the old primary may lack files that no user has deleted."""
-    is_behind = sites.is_lost_point(site.moment, moment=remote.moment, issued=remote.issued)
+    is_behind = sites.is_lost_point(
+        site.moment, moment=remote.moment, issued=remote.issued, recorded=bool(site.recorded_term)
+    )
     if remote.may_be_behind and (is_behind or not remote.issued):
         return restore_hold.doubt(f"a merge of the changes of {remote.name}")
     if remote.rolled_back or is_behind:

@@ -33,8 +33,9 @@ from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.progress import amount
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.sites.conflicts import Conflict, Conflicts
-from cfs.fs.root.sites.follower import Follower, TooFewDisks
+from cfs.fs.root.sites.follower import Follower, TooFewDisks, lost_promotion, require_history
 from cfs.fs.root.sites.link import Connect, Link
+from cfs.fs.root.sites.source import NOT_PRIMARY
 from cfs.fs.root.sites.state import SiteState
 from cfs.net.clocks import format_duration
 from cfs.net.handlers import Context, Handler, handles
@@ -258,6 +259,8 @@ class Failover:
                 "the sites have diverged: run cfs failback at the primary to merge the "
                 "changes and swap the roles"
             )
+        name = self._replica.cluster().name
+        require_history(remote, current, name)
         if remote.role == SiteRole.WRITES:
             if not current.moment:
                 raise UnsafeFailover(
@@ -266,7 +269,6 @@ class Failover:
                 )
             await self._fetch(link, None, accept_loss=accept_loss)  # keeps the write pause short
             if (missing := await self._follower.fetch_missing(link)) and not accept_loss:
-                name = self._replica.cluster().name
                 raise UnsafeFailover(
                     f"cannot fail over: {name} lacks {amount(missing)} of data that {remote.name} "
                     f"cannot read; run cfs admin repair at {remote.name}, or cfs failover {name} "
@@ -276,7 +278,13 @@ class Failover:
             last: RecoveryPoint = await link.call(SITE_YIELD, Demote(term=term), timeout_s=YIELD_S)
         elif remote.term > current.term:  # the other site stopped for an interrupted failover
             term = remote.term
-            last = await link.call(SITE_MOMENT, CreateRecoveryPoint(shown=current.moment))
+            try:
+                last = await link.call(SITE_MOMENT, CreateRecoveryPoint(shown=current.moment))
+            except Refused as error:
+                if NOT_PRIMARY not in str(error):
+                    raise
+                cause = lost_promotion(name, remote.name)  # it has followed this site since
+                raise UnsafeFailover(f"cannot fail over: {cause}") from error
         else:  # this site stopped for a failover that never finished
             await self._site_state.promote(current, current.term + 1, alone=False)
             return

@@ -321,8 +321,9 @@ class Follower:
             remote = await self._fetch_peer_state(link)
             self._check_pause()
             if not remote.can_call:  # the primary needs a link to this site after a failover
-                invitation = await self._invite()
-                await link.call(SITE_INTRODUCE, Introduce(invitation=invitation))
+                shown = self._require_secondary().moment
+                request = Introduce(invitation=await self._invite(), shown=shown)
+                await link.call(SITE_INTRODUCE, request)
             await self._match_level(link)
             async with open_tasks() as nursery:
                 nursery.start_soon(self._watch_peer, link)
@@ -382,6 +383,7 @@ class Follower:
         site = self._require_secondary()
         if not site.moment or not space.may_evict(self._replica):
             return False
+        require_history(await self._fetch_peer_state(link), site, self._replica.cluster().name)
         self.busy = True
         point = await self._request_point(link, site)
         await self._follow_shards(point)
@@ -443,9 +445,14 @@ class Follower:
         async with self._pass_lock:
             if not self._is_secondary():  # this site was promoted meanwhile
                 return
-            site = self._require_secondary()
+            site, name = self._require_secondary(), self._replica.cluster().name
+            require_history(remote, site, name)
             if remote.role != SiteRole.WRITES:
-                name = self._replica.cluster().name
+                # Only the site with the higher term can have stopped for a failover.
+                if remote.term > site.term and remote.handed == 0:
+                    raise Refused(lost_promotion(name, remote.name))
+                if site.term > remote.term and not site.handed:
+                    raise Refused(lost_promotion(remote.name, name))
                 raise Refused(
                     f"neither {remote.name} nor {name} is the primary, because a "
                     "failover was interrupted: run cfs failover again for the site "
@@ -517,6 +524,7 @@ class Follower:
         async with self._deciding:
             if not self._urgent:
                 self._check_pause()
+            is_recorded = point.recorded and self._replica.require().level >= levels.ISSUED_POINTS
             await self._site_state.change(
                 site,
                 msgspec.structs.replace(
@@ -524,6 +532,8 @@ class Follower:
                     showing=point.number,
                     moment_ms=requested_ms,
                     handed=0,
+                    issued=0,
+                    recorded_term=site.term if is_recorded else 0,
                     arrived_ms=site.arrived_ms or requested_ms,
                 ),
             )
@@ -610,7 +620,11 @@ class Follower:
     async def _request_point(self, link: Link, site: SiteRecord) -> RecoveryPoint:
         self._worker.state = "asking"
         term, number = self._received
-        request = CreateRecoveryPoint(shown=site.moment, received=number * (term == site.term))
+        request = CreateRecoveryPoint(
+            shown=site.moment,
+            received=number * (term == site.term),
+            recorded_term=site.recorded_term,
+        )
         point: RecoveryPoint = await link.call(SITE_MOMENT, request, timeout_s=30)
         self._received = site.term, point.number
         return point
@@ -832,6 +846,26 @@ class Follower:
         with trio.CancelScope(shield=True), suppress(CfsError):
             await self._all.stage(site.showing, Stage.SEEN, timeout_s=COMMAND_S)
         return published
+
+
+def require_history(remote: Site, site: SiteRecord, name: str) -> None:
+    """Raise Refused if the primary has gone back to a release that would not notice it.
+
+    It must not be asked for a recovery point: it would note this site's as one that it knows.
+    """
+    if site.recorded_term and remote.role == SiteRole.WRITES and not remote.notices_reverts:
+        raise Refused(
+            f"{remote.name} has gone back to before its upgrade, and lacks changes that {name} "
+            f"has: upgrade {remote.name} again, or run cfs failover {name} --accept-loss at {name}"
+        )
+
+
+def lost_promotion(behind: str, ahead: str) -> str:
+    """Explain that both sites are secondaries because the primary was reverted or restored."""
+    return (
+        f"{behind} has gone back to before it became the primary, and only {ahead} has the later "
+        f"changes: run cfs failover {ahead}"
+    )
 
 
 @asynccontextmanager

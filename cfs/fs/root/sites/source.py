@@ -2,7 +2,8 @@
 
 A primary whose metadata has gone back must not take the secondary with it. It records each recovery
 point before it serves it, and the secondary names its latest one in every request. A later point
-than the recorded one proves a revert, and puts the primary on hold as a restore does.
+than the recorded one proves a revert, and puts the primary on hold as a restore does. So does the
+lack of a record that the secondary knows to have existed.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from cfs.core.errors import DeadlineExceeded, Refused, Retryable, Unavailable
 from cfs.core.kv import Reader
 from cfs.core.meta import commands as shard_commands
 from cfs.core.root import restore_hold, sites, volume_copies
+from cfs.core.root.commands import NoteRollback
 from cfs.core.root.records import get_counters
 from cfs.core.root.replication import is_paused, read_replication
 from cfs.core.root.settings import read_settings
@@ -41,6 +43,8 @@ from cfs.net.workers import Worker
 COMMAND_S = 15.0
 WATCH_S = 2.0
 """How often the primary checks whether the other site has been promoted."""
+NOT_PRIMARY = "this site is not the primary"
+"""How every release refuses a recovery point if it has none to serve or hand over."""
 
 
 class Source:
@@ -108,15 +112,16 @@ class Source:
             if (record := self._with_progress(current, peer, request, number)) != current:
                 await self._site_state.change(current, record)
         elif not current.handed:  # the site being promoted may repeat its request
-            raise Refused(f"this site is not the primary: {current.peer} is")
+            raise Refused(f"{NOT_PRIMARY}: {current.peer} is")
         self.asked_at = trio.current_time()
         shard_count = self._replica.cluster().shard_count
         layout = volume_copies.layout(self._replica.state)
         await self._snapshots.mark_recovery_point(number)
         if current is not None and current.handed:  # renumber the handed-over recovery point
-            await self._site_state.change(
-                current, msgspec.structs.replace(current, moment=number, handed=number)
+            record = msgspec.structs.replace(
+                current, moment=number, handed=number, issued=self._issued(current, number)
             )
+            await self._site_state.change(current, record)
         await self._replica.read()
         if self._replica.cluster().shard_count != shard_count:
             raise Unavailable("shards were added while the recovery point was marked: try again")
@@ -133,20 +138,36 @@ class Source:
 
     async def _check_history(self, request: site.CreateRecoveryPoint, peer: str) -> None:
         """Go on hold if the secondary is ahead of this site. Raises Refused if it may be."""
-        points = request.shown, request.received
-        if any(self._is_lost(point, self._site_state.record) for point in points):
+        current, shown, received = self._site_state.record, request.shown, request.received
+        is_lost = self._is_lost(shown, current, request.recorded_term)
+        if is_lost or self._is_lost(received, current):
             await self._go_on_hold(peer)
-        if any(points):
+        if shown or received:
             self._require_history("replication from")
 
-    def _is_lost(self, point: int, current: SiteRecord | None) -> bool:
+    def _is_lost(self, point: int, current: SiteRecord | None, recorded_term: int = 0) -> bool:
         """Return whether the other site's recovery point proves an unnoticed revert of this one."""
-        state = self._replica.state
-        if current is None:
-            is_lost = bool(point) and sites.is_new(state) and self._records_points()
+        if current is None:  # a primary records its secondary before it serves the first point
+            is_lost = bool(point)
         else:
-            is_lost = sites.is_lost_point(point, moment=current.moment, issued=current.issued)
-        return is_lost and not restore_hold.is_rolled_back(state)
+            recorded = recorded_term >= current.term  # a later promotion has reset `issued`
+            is_lost = sites.is_lost_point(
+                point, moment=current.moment, issued=current.issued, recorded=recorded
+            )
+        replica = self._replica
+        return is_lost and not restore_hold.covers(replica.state, point, replica.now_ms())
+
+    def _is_ahead(self, remote: site.Site, current: SiteRecord | None) -> bool:
+        """Return whether the other site's state proves an unnoticed revert of this one."""
+        if current is None or remote.role != SiteRole.FOLLOWS:
+            return False
+        if remote.handed and remote.term <= current.term:  # its own point, which never arrived
+            return False
+        return self._is_lost(remote.moment, current, remote.recorded_term)
+
+    def _issued(self, current: SiteRecord | None, number: int) -> int:
+        """Return `SiteRecord.issued` for a handover, which may yet be undone."""
+        return max(current.issued if current else 0, number) if self._records_points() else 0
 
     def _records_points(self) -> bool:
         return self._replica.require().level >= levels.ISSUED_POINTS
@@ -155,6 +176,11 @@ class Source:
         """Continue as after a restore. Raises Refused while the mirror may undo the revert."""
         if self._replica.may_be_behind():
             raise Refused(restore_hold.doubt(f"replication from {self._replica.cluster().name}"))
+        if self._replica.require().level < NoteRollback.LEVEL:
+            raise Refused(
+                f"{self._replica.cluster().name} has gone back to before the state of {peer}: run "
+                f"cfs admin upgrade finish there, or cfs failover {peer} --accept-loss at {peer}"
+            )
         await note_rollback(self._replica, witnesses=[peer])
 
     def _require_history(self, what: str) -> None:
@@ -194,7 +220,7 @@ class Source:
         return msgspec.structs.replace(record, issued=issued)
 
     def _described(self, number: int, at_ms: int) -> site.RecoveryPoint:
-        state = self._replica.state
+        state, current = self._replica.state, self._site_state.record
         counters = get_counters(state)
         return site.RecoveryPoint(
             number=number,
@@ -204,6 +230,7 @@ class Source:
             next_snapshot=counters.next_snapshot,
             quota_version=counters.quota_version,
             quota_base=counters.quota_base,
+            recorded=current is not None and current.issued >= number,
         )
 
     async def _state(self, _context: Context, _request: site.GetSite, _payload: Any) -> site.Site:
@@ -221,6 +248,7 @@ class Source:
             finds_chunks=True,
             period_s=read_settings(state).site_period_s,
             may_be_behind=self._replica.may_be_behind(),
+            notices_reverts=True,
         )
         if current is None:
             return unpaired
@@ -231,6 +259,8 @@ class Source:
             moment=current.moment,
             moment_ms=current.moment_ms,
             issued=current.issued,
+            recorded_term=current.recorded_term,
+            handed=current.handed,
             safe_failback=True,
             paused=is_paused(state),
             full=observed.full,
@@ -263,6 +293,7 @@ class Source:
                 moment_ms=now_ms,
                 arrived_ms=now_ms,
                 handed=number,
+                issued=self._issued(current, number),
             )
 
             async def act() -> None:
@@ -316,10 +347,11 @@ class Source:
             if remote.role == SiteRole.WRITES and remote.term > current.term:
                 await self._stop(current.term, remote)
                 return
-            if remote.role == SiteRole.FOLLOWS and self._is_lost(remote.moment, before):
+            if self._is_ahead(remote, before):
                 await self._replica.read()  # the point may have been served during the call
-                latest = self._site_state.record
-                if self._is_primary(current.term) and self._is_lost(remote.moment, latest):
+                if self._is_primary(current.term) and self._is_ahead(
+                    remote, self._site_state.record
+                ):
                     with suppress(Refused):  # the secondary reports it
                         await self._go_on_hold(remote.name)
             if remote.role == SiteRole.FOLLOWS and self._add_shards is not None:
@@ -359,9 +391,11 @@ class Source:
                 await act()  # a client that cannot flush must not keep the site writable
 
     async def _introduce(
-        self, _context: Context, request: site.Introduce, _payload: Any
+        self, context: Context, request: site.Introduce, _payload: Any
     ) -> meta.Empty:
-        self._replica.require()
+        await self._replica.read()
+        if self._site_state.record is None and self._is_lost(request.shown, None):
+            await self._go_on_hold(self._admit(context))  # the enrolment may fail for that reason
         await self._enrol(request.invitation)
         return meta.Empty()
 

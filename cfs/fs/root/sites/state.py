@@ -105,7 +105,7 @@ class SiteState:
             showing=0,
             handed=0,
             common=0,
-            issued=0,
+            issued=was.issued if was.handed else 0,  # the other site may still have such a point
             moment=0 if diverged else was.moment,
             opening=PromotionPhase.ALONE if alone and not diverged else PromotionPhase.DECIDED,
         )

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api import admin
-from cfs.core.api.site import Demote
+from cfs.core.api.site import Demote, Introduce
 from cfs.core.errors import CfsError, NoSpace, Refused, Retryable, Unavailable
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import commands as shard_commands
@@ -272,6 +272,7 @@ class Copier(Follower):
                 moment=record.showing,
                 moment_ms=record.moment_ms,
                 handed=record.handed,
+                recorded_term=record.recorded_term,
             )
             return await self._site_state.change(record, shown)
         return record
@@ -445,10 +446,182 @@ def test_a_secondary_that_is_ahead_puts_its_primary_on_hold(finder) -> None:
         assert restore_hold.is_held(a.state)
         await b.poll()
         assert ("lost" in b.data, b.writes) == (True, False)
-        number = restore_hold.read(a.state).number
-        restore_hold.release(a.state, restore_hold.ReleaseHold(number=number, now_ms=2))
+        release(a)
         await settle(a, b)
         assert not restore_hold.is_held(a.state)
+
+    run(story)
+
+
+def release(site: Site) -> None:
+    number = restore_hold.read(site.state).number
+    restore_hold.release(site.state, restore_hold.ReleaseHold(number=number, now_ms=site.now_ms()))
+
+
+def snapshot_of(site: Site) -> Callable[[], None]:
+    """Return a function that reverts a site to its present state."""
+    saved = dict(site.state.scan(b"", b"\xff")), list(site.data), site.writes, site.level
+
+    def revert() -> None:
+        for key in dict(site.state.scan(b"", b"\xff")):
+            site.state.delete(key)
+        for key, value in saved[0].items():
+            site.state.put(key, value)
+        site.data, site.writes, site.level = list(saved[1]), *saved[2:]
+
+    return revert
+
+
+async def reverted_to(state: str) -> tuple[Site, Site]:
+    """Return a site that has gone back to a state with no recorded point, and its secondary."""
+    a, b = await pair(Faults(), levels.ISSUED_POINTS - 1 if state == "old level" else 0)
+    await b.poll()
+    record = a.site_state.record
+    if state == "forgotten":
+        await a.site_state.change(record, SiteRecord(role=SiteRole.WRITES, peer=""))
+    elif state == "released":
+        restore_hold.begin(a.state, a.now_ms())
+        release(a)
+    elif state in ("promoted", "secondary"):
+        a, b = b, a
+    if state == "promoted":
+        await take_over(a)
+    revert = snapshot_of(a)
+    if state == "forgotten":
+        await a.site_state.change(None, record)
+    await take_over(a)
+    a.level = b.level = levels.newest()
+    a.write("lost")
+    for _ in range(2):
+        await trio.sleep(1)
+        await b.poll()
+    revert()
+    await trio.sleep(1)
+    return a, b
+
+
+@pytest.mark.parametrize("finder", ["pass", "watch", "failover"])
+@pytest.mark.parametrize("state", ["promoted", "old level", "forgotten", "released", "secondary"])
+def test_a_primary_that_has_lost_its_record_of_points_goes_on_hold(state, finder) -> None:
+    async def story() -> None:
+        a, b = await reverted_to(state)
+        if state == "secondary":
+            a.call = _down
+            await take_over(a, accept_loss=True)
+            del a.call
+        if finder == "watch" and state != "forgotten":
+            await a.poll()
+        else:
+            with suppress(Refused):
+                await (take_over(b) if finder == "failover" else b.poll())
+        assert restore_hold.is_held(a.state)
+        await b.poll()
+        assert ("lost" in b.data, b.writes) == (True, False)
+        release(a)
+        await settle(a, b)
+        assert not restore_hold.is_held(a.state)
+
+    run(story)
+
+
+@pytest.mark.parametrize("shown", [0, 5])
+def test_a_primary_that_does_not_know_its_secondary_goes_on_hold_before_it_enrols(shown) -> None:
+    async def story() -> None:
+        a, b = await reverted_to("forgotten")
+        a.source._enrol = AsyncMock(side_effect=Refused("a site named a is a member already"))
+        with pytest.raises(Refused, match="a member already"):
+            await b.call("site.introduce", Introduce(invitation="", shown=shown))
+        assert restore_hold.is_held(a.state) == bool(shown)
+
+    run(story)
+
+
+def as_release_1_2(site: Site) -> None:
+    """Make a site describe itself without the fields that came after 1.2.0."""
+    describe = site.source.handlers["site.state"]
+
+    async def older(*arguments: Any) -> Any:
+        state = await describe(*arguments)
+        return replace(state, issued=0, recorded_term=0, handed=None, notices_reverts=False)
+
+    site.source.handlers = {**site.source.handlers, "site.state": older}
+
+
+@pytest.mark.old_level
+@pytest.mark.parametrize("is_reverted", [False, True])
+def test_a_secondary_asks_nothing_of_a_primary_that_is_back_at_an_old_release(is_reverted) -> None:
+    async def story() -> None:
+        a, b = await (reverted_to("old level") if is_reverted else pair(Faults(), 13))
+        as_release_1_2(a)
+        if not is_reverted:
+            b.level = levels.newest()
+            await settle(a, b)
+            await take_over(b)
+            return
+        await b.poll()
+        with pytest.raises(Refused, match="a has gone back to before its upgrade"):
+            await take_over(b)
+        assert not restore_hold.is_held(a.state)  # as it would be if it had been asked
+        await take_over(b, accept_loss=True)
+        await a.poll()
+        assert "lost" in b.data
+        assert "--no-merge" in merge_obstacle(await b.call("site.state", None), b.site_state.record)
+
+    run(story)
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_a_primary_that_is_a_secondary_again_cannot_take_over_from_its_own_future(is_old) -> None:
+    async def story() -> None:
+        b, a = await reverted_to("secondary")
+        advice = "b has gone back to before it became the primary.*run cfs failover a"
+        handlers = a.source.handlers
+        if is_old:
+            as_release_1_2(a)
+        for site in () if is_old else (a, b):
+            async with site.connect() as link:
+                with pytest.raises(Refused, match=advice):
+                    await site.follower.replicate_once(link, await link.call("site.state", None))
+        for accept_loss in (False, True):
+            with pytest.raises(Refused, match=advice):
+                await take_over(b, accept_loss=accept_loss)
+        a.source.handlers = handlers
+        await take_over(a)
+        await a.poll()
+        await settle(a, b)
+        assert "lost" in b.data
+        assert not restore_hold.is_rolled_back(a.state)
+
+    run(story)
+
+
+@pytest.mark.parametrize("ending", ["undone", "forced", "both undone"])
+def test_an_unfinished_handover_is_not_taken_for_a_revert(ending) -> None:
+    async def story() -> None:
+        a, b = await pair(Faults())
+        await trio.sleep(1)
+        if ending == "both undone":  # a misses the promotion of b, and its handover
+            await take_over(b)
+            await a.call("site.yield", Demote(term=3))
+            a.call = _down
+            await take_over(a, accept_loss=True)
+            del a.call
+        else:
+            await b.call("site.yield", Demote(term=2))
+            for site in (a, b):
+                async with site.connect() as link:
+                    remote = await link.call("site.state", None)
+                    with pytest.raises(Refused, match="a failover was interrupted"):
+                        await site.follower.replicate_once(link, remote)
+            await take_over(a)
+        await a.poll()
+        if ending == "forced":
+            await b.site_state.promote(b.site_state.record, 4, alone=True)
+            await a.poll()
+            assert not merge_obstacle(await b.call("site.state", None), b.site_state.record)
+        elif ending == "undone":
+            await settle(a, b)
+        assert not restore_hold.is_rolled_back(a.state)
 
     run(story)
 
