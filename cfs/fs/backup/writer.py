@@ -56,6 +56,7 @@ REREADS_MAX = 10
 RENEW_S = api.LEASE_S / 5
 REPORT_S = 10.0
 NEWER = "it is newer than the cluster's restored metadata"
+UNKNOWN = "the cluster has no record of it, so it may have files that the cluster has lost"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -183,8 +184,10 @@ class Writer:
             self.findings[newest] = fault
         # A backup that the cluster took but failed to record still has its snapshot.
         is_own = parent is not None and parent.body.snapshot in state.snapshots
-        if newest > expected.newest and (expected.restored or expected.newest) and not is_own:
-            await marks.hold(store, newest, "restored-metadata", NEWER)
+        if newest > expected.newest and not is_own:
+            # A cluster that was reverted to before its first backup here expects none.
+            reason = NEWER if expected.restored or expected.newest else UNKNOWN
+            await marks.hold(store, newest, "restored-metadata", reason)
         cleared = listing.pruned.intersection(expected.damaged).difference(listing.numbers)
         if self.findings or cleared:
             report = reconcile.report_of(self._target, self.findings, cleared)

@@ -137,6 +137,20 @@ async def test_a_restored_cluster_prunes_nothing_and_holds_the_newer_backup():
     await rig.assert_intact()
 
 
+@pytest.mark.parametrize("known", [0, 1, 2])
+@pytest.mark.parametrize("has_snapshot", [False, True])
+@in_trio
+async def test_a_reverted_cluster_keeps_the_last_backup_of_its_lost_history(known, has_snapshot):
+    rig = await independent_backups(2)
+    rig.newest = known
+    if not has_snapshot:  # otherwise only the report of the backup was lost
+        rig.drop_snapshots()
+    await rig.back_up()
+    pruned = await prune(rig.store, KEYRING, LAST, expected=rig.knowledge())
+    assert pruned.kept == ([3] if has_snapshot or known == 2 else [2, 3])
+    await rig.assert_intact()
+
+
 @in_trio
 async def test_a_hold_at_any_moment_of_a_prune_fails_or_keeps_the_backup():
     outcomes = set()
