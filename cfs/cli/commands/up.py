@@ -169,8 +169,8 @@ def up(
     It prints an S3 access key. To choose that key, set CFS_S3_ACCESS_KEY and CFS_S3_SECRET_KEY.
     """
     protocols = up_gateway.protocols(nfs=nfs, smb=smb)
-    key = up_key.requested()
-    exists = (state / "admin" / FILE_NAME).exists() or _is_restored(state)
+    key, is_restored = up_key.requested(), _is_restored(state)
+    exists = (state / "admin" / FILE_NAME).exists() or is_restored
     disks, metas, storages = _with_disks(context, state, disks or [], disks_in, metas, storages)
     dealt = up_disks.deal(state, disks, storages)
     places = storages if exists else up_disks.count_devices(dealt) or storages
@@ -183,7 +183,7 @@ def up(
         _check_counts(metas, storages, requested, places)
         chosen = _level(level, newest=newest_level, protocols=protocols)
         _create(state, requested, shards, groups, name, follow, chosen)
-    elif follow is not None:
+    elif follow is not None and not is_restored:
         _check_followed(state, follow)
     remember(state)
     if (state / PLANNED_FILE).exists() or any(state.glob(f"storage*/{FILE_NAME}")):
@@ -196,6 +196,8 @@ def up(
         addresses = _addresses(state) if metrics else NoMetrics()
         since_ms, stopped = time.time_ns() // 1_000_000, list(_missing(state, present))
         running = _start_cluster(state, wanted, present, addresses, dealt, exists=exists)
+        if follow is not None and is_restored:  # only the running node can rewrite its site link
+            _check_followed(state, follow, wait_s=HEARTBEAT_WAIT_S)
         if not no_mount:
             _mount(state, mountpoint, addresses)
         hints = _gateway(state, protocols, s3, addresses)
@@ -419,13 +421,16 @@ def _check_counts(metas: int, storages: int, profile: Profile, places: int) -> N
         )
 
 
-def _check_followed(state: Path, invitation: Path) -> None:
+def _check_followed(state: Path, invitation: Path, *, wait_s: float = 0) -> None:
     """Raise Refused unless the existing cluster is a secondary of the inviting site."""
     from cfs.cli.joining import read_token  # noqa: PLC0415 - only --follow needs it
     from cfs.net.token import decode_token  # noqa: PLC0415
 
     site_home = NodeDirectory(state / "meta1" / "site")
     wanted = decode_token(read_token("", invitation)).cluster_id
+    deadline = time.monotonic() + wait_s
+    while not site_home.exists() and time.monotonic() < deadline:
+        time.sleep(0.2)
     if not site_home.exists() or site_home.membership().cluster_id != wanted:
         raise Refused(
             f"{state} holds a cluster that is not a secondary of the site that issued "

@@ -2,6 +2,7 @@ import socket
 import subprocess
 import sys
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import typer
@@ -94,6 +95,40 @@ def test_a_port_in_use_or_half_a_key_is_refused_before_anything_is_made(tmp_path
     done = CliRunner().invoke(app, words, env={"CFS_S3_ACCESS_KEY": "ann"})
     assert "set both, or neither" in str(done.exception)
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("followed", [b"primary", b"stranger", None])
+def test_follow_is_checked_once_a_restored_node_has_rewritten_its_site_link(
+    followed, tmp_path, monkeypatch
+):
+    def write_member(directory):
+        (directory / "identity").mkdir(parents=True)
+        (directory / "identity" / "member").touch()
+
+    def start_cluster(*_arguments, **_options):
+        started.append(True)
+        if followed:
+            write_member(meta / "site")
+
+    meta, started, member = tmp_path / "meta1", [], SimpleNamespace(cluster_id=followed)
+    write_member(meta)
+    (meta / "cfs.toml").touch()
+    (tmp_path / "invitation").touch()
+    monkeypatch.setattr("cfs.cli.joining.read_token", lambda *_: "")
+    monkeypatch.setattr(
+        "cfs.net.token.decode_token", lambda _: SimpleNamespace(cluster_id=b"primary")
+    )
+    monkeypatch.setattr(up.NodeDirectory, "membership", lambda _: member)
+    monkeypatch.setattr(up, "HEARTBEAT_WAIT_S", 0)
+    monkeypatch.setattr(up, "remember", lambda _: None)
+    monkeypatch.setattr(up, "_start_cluster", start_cluster)
+    monkeypatch.setattr(up, "_gateway", Mock(side_effect=ProcessError("accepted")))
+    app = typer.Typer()
+    app.command()(up.up)
+    words = ["--state", str(tmp_path), "--no-mount", "--follow", str(tmp_path / "invitation")]
+    error = str(CliRunner().invoke(app, words).exception)
+    assert ("accepted" if followed == b"primary" else "not a secondary") in error
+    assert started
 
 
 def test_a_run_without_counts_keeps_the_planned_nodes(tmp_path):
