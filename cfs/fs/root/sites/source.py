@@ -182,6 +182,8 @@ class Source:
                 f"cfs admin upgrade finish there, or cfs failover {peer} --accept-loss at {peer}"
             )
         await note_rollback(self._replica, witnesses=[peer])
+        if self._site_state.record is None:  # the hold must name the site that a release takes back
+            await self._site_state.change(None, SiteRecord(role=SiteRole.WRITES, peer=peer))
 
     def _require_history(self, what: str) -> None:
         """Raise Refused if neither the mirror nor the recovery points can rule out a revert."""

@@ -532,6 +532,7 @@ def test_a_primary_that_does_not_know_its_secondary_goes_on_hold_before_it_enrol
         with pytest.raises(Refused, match="a member already"):
             await b.call("site.introduce", Introduce(invitation="", shown=shown))
         assert restore_hold.is_held(a.state) == bool(shown)
+        assert (await a.failover._status(admin.SiteStatus(), "")).peer == ("b" if shown else "")
 
     run(story)
 
