@@ -50,9 +50,9 @@ class Wan:
         def delay(source: str, target: str) -> float:
             return nearby(source, target) + (source[0] != target[0]) * ROUND_TRIP_S / 2
 
-        async def timed(*arguments: Any) -> Any:
+        async def timed(*arguments: Any, **options: Any) -> Any:
             began = trio.current_time()
-            published = await fetch_point(*arguments)
+            published = await fetch_point(*arguments, **options)
             self._passes.append(trio.current_time() - began)
             return published
 
