@@ -1,28 +1,36 @@
 """Rotates the cluster's certificate authority (CA) in three steps.
 
-Each step waits until every node has renewed its certificate after the previous step. The
-administrator's own certificate is renewed too, or the last step would lock it out. An interrupted
-rotation can simply be restarted, because the last step retires every CA except the newest.
+Each step waits until every node, and every client with an open session, has renewed its certificate
+after the previous step. The administrator's own certificate is renewed too, or the last step would
+lock it out. An interrupted rotation can simply be restarted, because the last step retires every CA
+except the newest.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import trio
+import typer
+from msgspec.structs import replace
 
 from cfs.cli.calls import actor
 from cfs.core.api import admin
 from cfs.core.api.methods import ROOT_ADMIN
 from cfs.core.errors import DeadlineExceeded, Refused, Retryable
+from cfs.fs.display.escaping import one_line
 from cfs.fs.node import logs
 from cfs.fs.node.configuration import LogSection
 from cfs.fs.node.process import Process
 from cfs.net.retry import retry
+from cfs.net.tasks import open_tasks
 
-STEPS = (
+Step = admin.CaRotate | admin.CaSwitch | admin.CaRetire
+
+STEPS: tuple[tuple[Step, str, str], ...] = (
     (admin.CaRotate(), "trusted", "the new CA is trusted"),
     (admin.CaSwitch(), "in force", "the new CA issues certificates"),
     (admin.CaRetire(), "alone", "the old CA is retired"),
@@ -30,29 +38,41 @@ STEPS = (
 CALL_TIMEOUT_S = 20.0
 POLL_S = 0.5
 SETTLE_S = 5.0
-"""Time for running mounts to renew their certificates before the old CA is retired."""
+"""Time for members without a session to renew their certificates before the old CA is retired."""
+EVICT_AFTER_S = 10.0
+"""How long a step waits for clients before it evicts them; a healthy one needs about 4 s."""
 
 
-def rotate(directory: Path, *, wait_s: float) -> Iterator[tuple[str, int, str]]:
+def rotate(directory: Path, *, wait_s: float, shut_out: bool) -> Iterator[tuple[str, int, str]]:
     """Rotate the CA, yielding the event name, CA version and a description after each step.
 
-    Raises Refused if a node does not renew its certificate.
+    Raises Refused if a node does not renew its certificate, or a client without `shut_out`.
     """
     logs.configure(LogSection(level="warning"))
     for command, event, meaning in STEPS:
         if isinstance(command, admin.CaRetire):
             time.sleep(SETTLE_S)
-        yield event, trio.run(_step, directory, command, wait_s), meaning
+        yield (
+            event,
+            trio.run(partial(_step, directory, command, wait_s, shut_out=shut_out)),
+            meaning,
+        )
 
 
-async def _step(directory: Path, command: admin.Request[admin.Version], wait_s: float) -> int:
+async def _step(directory: Path, command: Step, wait_s: float, *, shut_out: bool) -> int:
     """Run one CA rotation step once the cluster allows it, then renew the caller's certificate."""
     process = Process(directory)
-    async with trio.open_nursery() as nursery:
+
+    async def call(step: Step) -> int:
+        request = admin.pack(step, actor())
+        reply = await process.leader.call(ROOT_ADMIN, request, timeout_s=CALL_TIMEOUT_S)
+        return admin.unpack(step, reply).version
+
+    async with open_tasks() as nursery:
         await nursery.start(process.pool.run)
         await nursery.start(process.view.run)
         nursery.start_soon(process.renew)
-        version = await _call_until_accepted(process, command, trio.current_time() + wait_s)
+        version = await call_until_accepted(call, command, wait_s, shut_out=shut_out)
         with trio.move_on_after(wait_s) as scope:
             while process.node_directory.membership().authority < version:
                 await process.view.refresh()
@@ -63,14 +83,29 @@ async def _step(directory: Path, command: admin.Request[admin.Version], wait_s: 
     return version
 
 
-async def _call_until_accepted(
-    process: Process, command: admin.Request[admin.Version], deadline: float
+async def call_until_accepted(
+    call: Callable[[Step], Awaitable[int]], step: Step, wait_s: float, *, shut_out: bool
 ) -> int:
-    request = admin.pack(command, actor())
-    reply = await retry(
-        lambda: process.leader.call(ROOT_ADMIN, request, timeout_s=CALL_TIMEOUT_S),
+    """Repeat a step for `wait_s`. With `shut_out`, name the late clients and go on without them."""
+    began = trio.current_time()
+
+    async def attempt() -> int:
+        nonlocal step
+        try:
+            return await call(step)
+        except Refused as error:
+            clients = error.detail.get("clients")
+            if not (shut_out and clients) or trio.current_time() < began + min(
+                wait_s, EVICT_AFTER_S
+            ):
+                raise
+        typer.echo(f"! going on without {one_line(', '.join(clients))}", err=True)
+        step = replace(step, shut_out=True)
+        return await call(step)
+
+    return await retry(
+        attempt,
         pause_s=POLL_S,
-        deadline=deadline,
+        deadline=began + wait_s,
         when=lambda error: isinstance(error, Refused | Retryable),
     )
-    return admin.unpack(command, reply).version

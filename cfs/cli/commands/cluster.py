@@ -135,18 +135,26 @@ def init(
 def rotate_ca(
     directory: OneAdministrator,
     wait_s: Annotated[
-        float, typer.Option(help="Seconds to wait for the nodes at each step.")
+        float, typer.Option(help="Seconds to wait for nodes and clients at each step.")
     ] = 60.0,
+    shut_out: Annotated[  # noqa: FBT002
+        bool,
+        typer.Option("--shut-out", help="Proceed even if that evicts offline or slow clients."),
+    ] = False,
     as_json: Events = False,  # noqa: FBT002
 ) -> None:
     """Rotate the certificate authority (CA) without downtime.
 
     Use this if a metadata node may have been compromised. The cluster first trusts a new CA, then
-    issues certificates from it, and finally retires the old CA. Nodes renew their certificates
-    automatically, and the command waits for all of them. Clients and administrators that are
-    offline during the rotation must join again. If it is interrupted, run it again.
+    issues certificates from it, and finally retires the old CA. Certificates renew automatically.
+    The command waits for all nodes and for all clients with an open session, and names those that
+    do not follow. Other members that are offline during the rotation must join again. If it is
+    refused or interrupted, run it again.
+
+    After a leak, use --shut-out, which waits only 10 s for clients at each step. An evicted mount
+    loses its unsynced data, and must join again.
     """
-    for event, version, meaning in authority.rotate(directory, wait_s=wait_s):
+    for event, version, meaning in authority.rotate(directory, wait_s=wait_s, shut_out=shut_out):
         message = f"CA {version}: {meaning}"
         report(event, message, as_json=as_json, authority=version)
     if not as_json:

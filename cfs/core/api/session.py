@@ -123,6 +123,8 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     The value is False if the client cannot reach their nodes, although the cluster has enough.
     """
+    serial: int = 0
+    """The client's current certificate, which may be newer than that of the connection."""
 
 
 class RenewReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -220,6 +222,15 @@ class GetSilentSessions(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
     """Ask a shard's leader for its silent sessions."""
 
     shard: int
+    with_certificates: bool = False
+
+
+class ShownCertificate(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The certificate that an open session last showed a shard's leader; `serial` is 0 if none."""
+
+    session: int
+    name: str
+    serial: int
 
 
 class SilentSessions(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -232,6 +243,8 @@ class SilentSessions(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
 
     A session that has yet to reach a new leader is among them, however short its silence.
     """
+    certificates: tuple[ShownCertificate, ...] | None = None
+    """Those of all sessions whose process may be alive, if requested. Older leaders send None."""
 
 
 class EndSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -103,6 +103,7 @@ from cfs.fs.meta.replicas.host import Group, Host
 from cfs.fs.meta.shard import (
     access_times,
     backups,
+    certificates,
     changes,
     confinement,
     layouts,
@@ -595,7 +596,11 @@ class MetaService:
     async def _silent(self, _context: Context, request: GetSilentSessions, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
         await leader.group.read_barrier()
-        return await restarting(leader.silences.report)
+        report = await restarting(leader.silences.report)
+        if not request.with_certificates:
+            return report
+        shown = await restarting(certificates.shown, leader)
+        return msgspec.structs.replace(report, certificates=shown)
 
     async def _end_session(self, _context: Context, request: EndSession, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)

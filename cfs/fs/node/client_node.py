@@ -264,6 +264,7 @@ async def connect(
         pacer=process.pool.pacer,
         limits=_limits(process, delegate=delegate, serves_programs=serves_programs, call_s=call_s),
     )
+    files.client.session.serial = process.serial
     _apply_identity(files, process.member.role, keys, top, exclusive=exclusive)
     nursery.start_soon(keys.follow, uploader, fetcher)
     register(files)

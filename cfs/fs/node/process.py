@@ -240,6 +240,10 @@ class Process:
                 functools.partial(serve, self, show, health_error, timeout_s=timeout_s)
             )
 
+    def serial(self) -> int:
+        """Return the serial number of the current certificate, or 0 without TLS."""
+        return self.transport.subject.serial if isinstance(self.transport, TlsTransport) else 0
+
     async def renew(self) -> None:
         """Renew the certificate at half of its lifetime, and whenever the CA changes.
 

@@ -27,9 +27,15 @@ class CaRotate(Request[Version], frozen=True, kw_only=True):
 
     This step and the next two raise Refused until every node has renewed its certificate after the
     previous step. Nodes do so automatically within seconds.
+
+    Unless `shut_out` is set, the same holds for every client with an open session; the refusal
+    lists some in its detail `clients`. This step waits for clients only after an unfinished
+    rotation.
     """
 
     RULES = Rules("ca_rotate")
+
+    shut_out: bool = False
 
 
 class CaSwitch(Request[Version], frozen=True, kw_only=True):
@@ -37,11 +43,15 @@ class CaSwitch(Request[Version], frozen=True, kw_only=True):
 
     RULES = Rules("ca_switch")
 
+    shut_out: bool = False
+
 
 class CaRetire(Request[Version], frozen=True, kw_only=True):
     """Stop trusting the old CA. Raises Refused as `CaRotate` does."""
 
     RULES = Rules("ca_retire")
+
+    shut_out: bool = False
 
 
 class KeyRotate(Request[Rotated], frozen=True, kw_only=True):

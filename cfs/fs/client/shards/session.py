@@ -116,6 +116,8 @@ class Session:
         self.id = 0
         self.predecessor = 0
         """See `meta.Renew`."""
+        self.serial: Callable[[], int] = lambda: 0
+        """Returns `meta.Renew.serial`."""
         self.turns = Turns()
         self.drops = drops
         self.queue_log = QueueLog(queue.recovery_log, router.level)
@@ -672,6 +674,7 @@ class Session:
             generation=self.drops.generation,
             unpinned=self._holder.unpinned() if self.level() >= levels.SILENT_SESSIONS else None,
             uploads=self._holder.upload_report(),
+            serial=self.serial(),
         )
         sent = trio.current_time()
         try:

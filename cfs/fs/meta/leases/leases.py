@@ -66,6 +66,7 @@ class Session:
         "reconnected",
         "renewed_at",
         "restarts",
+        "serial",
         "session",
         "stored_at",
         "stored_ops",
@@ -90,6 +91,8 @@ class Session:
         self.doomed = False
         self.lapsed = False
         self.restarts = False
+        self.serial = 0
+        """See `Renew.serial`."""
         self.reconnected = trio.Event()
         self.stored_at = -math.inf
         """When the shard last stored a change that the client had buffered or queued."""

@@ -22,6 +22,7 @@ packer         moves small files into deduplicated segments
 reaper         reclaims unlinked inodes
 announcer      raises the object events of complete files, and walks subscribed trees
 session_sweep  finds session records to expire or delete
+certificates   lists the certificates that clients have shown
 sorted_names   serves and builds the name indexes of large directories
 trash          lists, indexes, purges and expires the trash
 buffered       makes clients commit a volume's buffered changes

@@ -742,6 +742,7 @@ class ShardLeader:
         entry.bind(peer)
         entry.renewed_at = trio.current_time()
         entry.restarts, entry.unpinned = request.restarts, request.unpinned
+        entry.serial = request.serial
         entry.note_uploads(request.uploads)
         self.table.drop(entry, drop, request.generation)
         if any(lease.modes & Lease.OPEN and lease.ino in self.orphans for lease in drop):

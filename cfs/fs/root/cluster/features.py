@@ -17,6 +17,7 @@ from cfs.fs.root.cluster.hold import RestoreHold
 from cfs.fs.root.cluster.incarnations import Incarnations
 from cfs.fs.root.cluster.keys.enrolment import EnrolmentCommands
 from cfs.fs.root.cluster.keys.master import MasterKey
+from cfs.fs.root.cluster.keys.outdated_clients import check_clients
 from cfs.fs.root.cluster.keys.rotation import RotationCommands
 from cfs.fs.root.cluster.maintenance.service import Maintenance
 from cfs.fs.root.cluster.maintenance.windows import Windows
@@ -128,10 +129,12 @@ def _keys(runtime: Runtime) -> Feature:
         threads=runtime.threads,
         mirror_files=runtime.mirror.send_files,
     )
+    check = partial(check_clients, replica, runtime.shards, runtime.all_shards)
+    rotation = RotationCommands(replica=replica, vault=vault, clock=clock, check_clients=check)
     return Feature(
         commands={
             **EnrolmentCommands(replica=replica, vault=vault, clock=clock, entropy=entropy).table,
-            **RotationCommands(replica=replica, vault=vault, clock=clock).table,
+            **rotation.table,
         },
         handlers=master.handlers,
         jobs=[master.kind],

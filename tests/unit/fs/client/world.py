@@ -155,6 +155,7 @@ class Peer:
         self.newest = levels.newest()
         self.scope = world.scope
         self.closed = trio.Event()
+        self.serial = 1
         self.hung_up_at = math.inf
         self.trickled_at = -math.inf
         self.files: Files | None = None

@@ -85,6 +85,7 @@ class Peer:
         self.scope = DEFAULT_SCOPE
         self.newest = levels.newest()
         self.closed = trio.Event()
+        self.serial = 1
         self.hung_up_at = math.inf
         self.trickled_at = -math.inf
         self.recalls = []

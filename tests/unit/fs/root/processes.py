@@ -8,6 +8,7 @@ from typing import Any
 import trio
 
 from cfs.core.api import root
+from cfs.core.api.session import SilentSessions
 from cfs.core.errors import Unavailable
 from cfs.core.raft.settings import RaftSettings
 from cfs.core.root.machine import RootMachine
@@ -40,7 +41,9 @@ FAST = RaftSettings(
 
 
 class NoShards:
-    async def call(self, *_args: Any, **_kwargs: Any) -> Any:
+    async def call(self, _group: int, method: Any, *_args: Any, **_kwargs: Any) -> Any:
+        if method == "meta.silent":
+            return SilentSessions(sessions=(), certificates=())
         raise Unavailable("no shards are served here")
 
     command = call

@@ -131,7 +131,12 @@ class Cluster:
             EnrolmentCommands(
                 replica=self.replica, vault=self.vault, clock=self.clock, entropy=self.entropy
             ),
-            RotationCommands(replica=self.replica, vault=self.vault, clock=self.clock),
+            RotationCommands(
+                replica=self.replica,
+                vault=self.vault,
+                clock=self.clock,
+                check_clients=trio.lowlevel.checkpoint,
+            ),
             NodeRecordCommands(self.replica),
             CollectionCommands(self.replica, lambda: None),
         ):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+
 from cfs.core.api import admin
 from cfs.core.api.volumes import DEFAULT_NAME, Phase
 from cfs.core.errors import NotFound, Refused
@@ -17,9 +19,20 @@ from cfs.net.ports import WallClock
 
 
 class RotationCommands:
-    """Handles the rotation commands on the root leader."""
+    """Handles the rotation commands on the root leader.
 
-    def __init__(self, *, replica: RootReplica, vault: Vault, clock: WallClock) -> None:
+    `check_clients` raises Refused while a client has not followed the last change of the CA.
+    """
+
+    def __init__(
+        self,
+        *,
+        replica: RootReplica,
+        vault: Vault,
+        clock: WallClock,
+        check_clients: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._check_clients = check_clients
         self._replica = replica
         self._vault = vault
         self._clock = clock
@@ -30,10 +43,12 @@ class RotationCommands:
             admin.KeyRotate: self._key_rotate,
         }
 
-    async def _ca_rotate(self, _request: admin.CaRotate, _by: str) -> admin.Version:
+    async def _ca_rotate(self, request: admin.CaRotate, _by: str) -> admin.Version:
         """Create the next CA and add it to the trust bundle; the current CA still issues."""
         async with self._vault.changing:
             current = self._vault.authority(self._replica.state)
+            if current.others and not request.shut_out:  # or each repetition would add a CA
+                await self._check_clients()
             following = current.rotated(now_s=self._now_ms() // 1000)
             trusting = Authority(
                 key=current.key,
@@ -42,12 +57,16 @@ class RotationCommands:
             )
             return await self._set_authority(trusting, following)
 
-    async def _ca_switch(self, _request: admin.CaSwitch, _by: str) -> admin.Version:
+    async def _ca_switch(self, request: admin.CaSwitch, _by: str) -> admin.Version:
         async with self._vault.changing:
+            if not request.shut_out:
+                await self._check_clients()
             return await self._set_authority(self._vault.next_authority(self._replica.state))
 
-    async def _ca_retire(self, _request: admin.CaRetire, _by: str) -> admin.Version:
+    async def _ca_retire(self, request: admin.CaRetire, _by: str) -> admin.Version:
         async with self._vault.changing:
+            if not request.shut_out:
+                await self._check_clients()
             current = self._vault.authority(self._replica.state)
             return await self._set_authority(current.retired())
 

@@ -68,6 +68,7 @@ class Shards:
         self.silent = False
         self.totals = {}
         self.maybe_older = {}
+        self.certificates = ()
 
     async def call(self, _group, method, _request, **_options):
         await trio.lowlevel.checkpoint()
@@ -76,7 +77,9 @@ class Shards:
         if method == "meta.statfs":
             return meta.StatFsReply(inodes=1, logical_bytes=0, inline_bytes=0, **self.totals)
         if method == "meta.silent":
-            return SilentSessions(sessions=(), maybe_older=self.maybe_older)
+            return SilentSessions(
+                sessions=(), maybe_older=self.maybe_older, certificates=self.certificates
+            )
         page = ReferencedPage(segments={}, keys_read=0, resume=b"")
         return InternalReply(result=msgspec.msgpack.encode(page))
 

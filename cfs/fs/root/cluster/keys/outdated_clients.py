@@ -1,0 +1,68 @@
+"""Finds the clients that the next step of a CA rotation would evict.
+
+A client that misses the first step cannot verify the nodes after the second, and one that misses
+the second is rejected after the third. Either is permanent, and strands its unsynced changes. So a
+step needs proof from every open session: a certificate that was issued since the last step.
+
+Nodes are left to the command `RotateAuthority`. A member without a session has nothing to lose.
+"""
+
+from __future__ import annotations
+
+from cfs.core.api.methods import META_SILENT
+from cfs.core.api.session import GetSilentSessions, ShownCertificate
+from cfs.core.errors import CfsError, Refused
+from cfs.core.ids import ShardId, group_of
+from cfs.fs.root.cluster.keys import admission
+from cfs.fs.root.runtime.all_shards import AllShards
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.sweep import Shards
+
+SHARD_TIMEOUT_S = 3.0
+NAMED_MAX = 16
+"""The most clients that a refusal names."""
+
+
+async def check_clients(replica: RootReplica, shards: Shards, all_shards: AllShards) -> None:
+    """Raise Refused unless every open session has shown a certificate of the current CA version."""
+    rows: list[ShownCertificate] = []
+    unknown: list[int] = []
+
+    async def ask(shard: ShardId) -> None:
+        request = GetSilentSessions(shard=shard, with_certificates=True)
+        try:
+            reply = await shards.call(
+                group_of(shard), META_SILENT, request, timeout_s=SHARD_TIMEOUT_S
+            )
+        except CfsError:
+            reply = None
+        if reply is None or reply.certificates is None:
+            unknown.append(shard)
+        else:
+            rows.extend(reply.certificates)
+
+    await all_shards.each(ask)
+    names = [f"{name} (session {s})" for s, name in sorted(_outdated(replica, rows).items())]
+    names += (f"any of shard {s} (its leader is down or outdated)" for s in sorted(unknown))
+    if len(names) > NAMED_MAX:
+        names[NAMED_MAX:] = [f"{len(names) - NAMED_MAX} more"]
+    if names:
+        raise Refused(
+            "the old CA is still trusted, because these clients have not shown a new certificate: "
+            f"{', '.join(names)}: wake each machine or let its upload finish, and run this again; "
+            "if one will not return, run cfs admin sessions --end SESSION; or use --shut-out to "
+            "evict them, and they lose their unsynced data",
+            clients=names,
+        )
+
+
+def _outdated(replica: RootReplica, rows: list[ShownCertificate]) -> dict[int, str]:
+    """Return the names of the clients that no shard has seen with a current certificate."""
+    version, issued = replica.cluster().authority, admission.certificates(replica.state)
+    current = {c.serial for c in issued if c.authority == version}
+    proven = {row.session for row in rows if row.serial in current}
+    revoked = {c.name for c in issued} - {c.name for c in issued if not c.revoked}
+    # Nodes have sessions too, but a client may have the name of a node.
+    nodes = {c.name for c in issued if c.node_id} - {c.name for c in issued if not c.node_id}
+    exempt = revoked | nodes
+    return {r.session: r.name for r in rows if r.session not in proven and r.name not in exempt}

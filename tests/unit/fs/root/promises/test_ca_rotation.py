@@ -1,0 +1,98 @@
+"""Tests that a rotation of the CA evicts no client unless the operator says so."""
+
+from functools import partial
+
+import pytest
+import trio
+
+from cfs.cli import authority
+from cfs.core.api import admin
+from cfs.core.api.session import ShownCertificate
+from cfs.core.errors import Refused
+from cfs.core.root import commands
+from cfs.fs.root.cluster.keys import outdated_clients
+from tests.unit.fs.root.promises.stage import staged
+
+ONE_NODE = {"metas": 1, "machines": ()}
+LAPTOP = r"laptop \(session 7\): .*--end.*--shut-out"
+
+
+async def issue(stage, name, role="client", node_id=0):
+    serial = stage.replica.require().applied + 1000
+    expires_ms = stage.now_ms + 10**9
+    await stage.replica.propose(
+        commands.IssueCertificate(
+            serial=serial, role=role, name=name, node_id=node_id, expires_ms=expires_ms, now_ms=1
+        )
+    )
+    return serial
+
+
+def show(stage, *serials, name="laptop"):
+    rows = (ShownCertificate(session=7, name=name, serial=serial) for serial in serials)
+    stage.shards.certificates = tuple(rows)
+
+
+async def step(stage, command, **arguments):
+    version = (await stage.admin(command, **arguments))["version"]
+    await issue(stage, "m1", "meta", 1)
+    return version
+
+
+@staged(**ONE_NODE)
+async def test_each_step_waits_until_a_client_shows_the_certificate_that_it_was_issued(stage):
+    show(stage, await issue(stage, "laptop"))
+    await step(stage, "ca_rotate")
+    for command in ("ca_switch", "ca_retire"):
+        serial = await issue(stage, "laptop")  # the reply has not arrived
+        for refused in (command, "ca_rotate"):
+            with pytest.raises(Refused, match=LAPTOP):
+                await stage.admin(refused)
+        show(stage, 0, serial)  # one shard's word is enough
+        await step(stage, command)
+    assert stage.replica.cluster().ca_bundle.count(b"BEGIN CERTIFICATE") == 1
+
+
+@staged(**ONE_NODE)
+async def test_a_shard_that_does_not_report_proves_nothing(stage):
+    await step(stage, "ca_rotate")
+    for stage.shards.silent, stage.shards.certificates in ((True, ()), (False, None)):
+        with pytest.raises(Refused, match="any of shard 0"):
+            await stage.admin("ca_switch")
+
+
+@staged(**ONE_NODE)
+async def test_neither_a_revoked_client_nor_a_nodes_old_session_delays_a_rotation(stage):
+    serial = await issue(stage, "laptop")
+    show(stage, serial)
+    await step(stage, "ca_rotate")
+    await stage.replica.propose(commands.RevokeCertificates(serials=(serial,)))
+    await step(stage, "ca_switch")
+    show(stage, 0, name="m1")
+    await step(stage, "ca_retire")
+
+
+@staged(**ONE_NODE)
+async def test_the_command_goes_on_without_a_client_only_if_told_to(stage):
+    async def call(request):
+        return await step(stage, request.RULES.name, **admin.plain(request))
+
+    attempt = partial(authority.call_until_accepted, call, wait_s=60)
+    show(stage, await issue(stage, "laptop"))
+    await attempt(admin.CaRotate(), shut_out=False)
+    with pytest.raises(Refused, match=LAPTOP):
+        await attempt(admin.CaSwitch(), shut_out=False)
+    for request, _, _ in authority.STEPS:
+        began = trio.current_time()
+        await attempt(request, shut_out=True)
+        assert trio.current_time() - began == pytest.approx(authority.EVICT_AFTER_S, abs=1)
+    assert stage.replica.cluster().ca_bundle.count(b"BEGIN CERTIFICATE") == 1
+
+
+@staged(**ONE_NODE)
+async def test_a_refusal_counts_the_clients_that_it_does_not_name(stage):
+    await step(stage, "ca_rotate")
+    sessions = range(outdated_clients.NAMED_MAX + 3)
+    stage.shards.certificates = [ShownCertificate(session=s, name="c", serial=0) for s in sessions]
+    with pytest.raises(Refused, match=r"\), 3 more: "):
+        await stage.admin("ca_switch")
