@@ -337,6 +337,7 @@ async def _follow(directory: Path, number: int, show: Show) -> Job:
     process = Process(directory)
     request, warned = admin.JobGet(id=number), False
     named: set[int] = set()
+    reported = ""
     done, due_at = 0, trio.current_time() + STALLED_S
     async with trio.open_nursery() as nursery:
         await nursery.start(process.pool.run)
@@ -356,6 +357,11 @@ async def _follow(directory: Path, number: int, show: Show) -> Job:
             show(job)
             if job.state in FINISHED or job.state == "paused":
                 break
+            if job.kind == "quota" and job.last_error not in {"", reported}:
+                reported = job.last_error  # the bar cuts it off, and needs a terminal
+                typer.echo(
+                    f"! the job keeps trying after this error: {one_line(reported)}", err=True
+                )
             is_due = trio.current_time() >= due_at
             if job.kind == "quota" and job.done == done and is_due:
                 await _name_silent_writers(process, named)

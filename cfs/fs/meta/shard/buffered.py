@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 
+from cfs.core.errors import Refused
 from cfs.core.ids import ALL_VOLUMES
 from cfs.core.meta import read, visibility
 from cfs.fs.kv.prefetch import is_cold, restarting
@@ -21,6 +22,7 @@ from cfs.net.tasks import run_all
 LEASES_AT_ONCE = 512
 SESSIONS_AT_ONCE = 256
 SINGLE_RECALLS_AT_ONCE = 32
+NAMED_MAX = 8
 
 
 class BufferedChanges:
@@ -36,8 +38,12 @@ class BufferedChanges:
         inos = (ino for session in self._sessions() for _, ino in self._leases(session, volume))
         return next(inos, None)
 
-    async def flush(self, volume: int) -> None:
-        """Wait until each lease in a volume has been returned once; new ones may be granted."""
+    async def flush(self, volume: int, late: dict[int, str]) -> None:
+        """Wait until each lease in a volume has been returned once; new ones may be granted.
+
+        A cancelled call leaves in `late` the clients for which it was waiting, by session.
+        """
+        names = self._sessions()
 
         async def flush_session(session: int) -> None:
             if is_cold():
@@ -46,9 +52,26 @@ class BufferedChanges:
             by_volume: dict[int | None, list[int]] = defaultdict(list)
             for found, ino in self._leases(session, volume):
                 by_volume[found].append(ino)
+            if by_volume:
+                late[session] = names[session]
             await run_all(lambda inos: self._recall(session, inos), by_volume.values())
+            late.pop(session, None)
 
-        await run_all(flush_session, self._sessions(), at_once=SESSIONS_AT_ONCE)
+        await run_all(flush_session, names, at_once=SESSIONS_AT_ONCE)
+
+    def refusal(self, late: dict[int, str]) -> Refused:
+        """Return the error for a flush that has timed out, which names some `late` sessions."""
+        names = []
+        for session, name in sorted(late.items())[:NAMED_MAX]:
+            entry = self._table.sessions.get(session)
+            is_cut_off = entry is not None and entry.failing_since
+            cause = ", which cannot reach the storage nodes" if is_cut_off else ""
+            names.append(f"{name} (session {session}){cause}")
+        which = f": {', '.join(names)}" if names else ""
+        return Refused(
+            f"a client has not stored its changes in time{which}: check its link, run cfs status "
+            "to see whether its storage class has a problem, and try again"
+        )
 
     async def _recall(self, session: int, inos: list[int]) -> None:
         def is_held(ino: int) -> bool:
@@ -65,8 +88,8 @@ class BufferedChanges:
             left += filter(is_held, batch)
         await run_all(recall_alone, left, at_once=SINGLE_RECALLS_AT_ONCE)
 
-    def _sessions(self) -> list[int]:
-        return [session for session, one in read.sessions(self._group.state).items() if one.open]
+    def _sessions(self) -> dict[int, str]:
+        return {s: one.name for s, one in read.sessions(self._group.state).items() if one.open}
 
     def _leases(self, session: int, volume: int) -> Iterator[tuple[int | None, int]]:
         """Yield the volume and the inode of each of a session's leases in `volume`."""

@@ -197,25 +197,28 @@ class Freezer:
     async def _flush(self, coverage: Coverage) -> None:
         if coverage.others:
             with trio.move_on_after(PROMPT_S):
-                await self._buffered.flush(ALL_VOLUMES)
+                await self._buffered.flush(ALL_VOLUMES, {})
                 return
         if coverage.required is not None:
+            late: dict[int, str] = {}
             with trio.move_on_after(FLUSH_S):
-                await self._buffered.flush(coverage.required)
+                await self._buffered.flush(coverage.required, late)
                 return
-            raise _unstored()
+            raise self._buffered.refusal(late)
 
     async def drain(self, leader: Term, epoch: int, volume: int | None) -> None:
         """Hold back a volume's new changes, and flush its buffered ones. Raises Refused."""
         self._close(leader, epoch, volume)
-        if volume is not None and not await self._emptied(epoch, volume, self._closed_at + DRAIN_S):
-            raise _unstored()
+        late: dict[int, str] = {}
+        until = self._closed_at + DRAIN_S
+        if volume is not None and not await self._emptied(epoch, volume, until, late):
+            raise self._buffered.refusal(late)
 
     async def quiesce(self, leader: Term, epoch: int, coverage: Coverage) -> None:
         """Hold back all new changes, and end those that need other shards. Raises Refused."""
         self._close(leader, epoch, ALL_VOLUMES)
         if coverage.others:
-            await self._emptied(epoch, ALL_VOLUMES, trio.current_time() + PAUSE_S)
+            await self._emptied(epoch, ALL_VOLUMES, trio.current_time() + PAUSE_S, {})
         while self._has_transactions():
             await self._poll(epoch)
 
@@ -225,14 +228,15 @@ class Freezer:
         until = trio.current_time() + PAUSE_S
         if required == ALL_VOLUMES:  # below level 8, no stage has drained the shard
             until = self._closed_at + FREEZE_S_MAX
-        while required is None or await self._emptied(epoch, required, until):
+        late: dict[int, str] = {}
+        while required is None or await self._emptied(epoch, required, until, late):
             self._stopped = True
             while self._has_transactions() or self._in_flight:
                 await self._poll(epoch)
             if required is None or self._buffered.any_in(required) is None:
                 return
             self._reopen()  # a request in flight was granted a lease
-        raise _unstored()
+        raise self._buffered.refusal(late)
 
     async def hold(self, leader: Term, epoch: int) -> None:
         """Pause the metadata shard's mutations without recalling leases.
@@ -257,14 +261,14 @@ class Freezer:
         if self._closed != ALL_VOLUMES:  # a repeated request for an earlier stage opens nothing
             self._closed = volume
 
-    async def _emptied(self, epoch: int, volume: int, until: float) -> bool:
+    async def _emptied(self, epoch: int, volume: int, until: float, late: dict[int, str]) -> bool:
         """Recall a volume's WRITE leases until none is left; return False if that takes long."""
         if is_cold():
             await rehearse(self._buffered.any_in, volume)
             await self._poll(epoch, 0.0)
         with trio.move_on_at(until) as waiting:
             while self._buffered.any_in(volume) is not None:
-                await self._buffered.flush(volume)
+                await self._buffered.flush(volume, late)
                 await self._poll(epoch, 0.0)
         return not waiting.cancelled_caught
 
@@ -333,13 +337,6 @@ class Freezer:
                 pass
         finally:
             self.thaw(epoch)  # also when the term ends, so waiters find the new leader
-
-
-def _unstored() -> Refused:
-    return Refused(
-        "a client has not stored its changes in time: run cfs status to see whether it or its "
-        "storage class has a problem, and try again"
-    )
 
 
 def _in_doubt(group: Group) -> bool:

@@ -30,6 +30,7 @@ class Scene:
 
     async def start(self, world, nursery):
         self.world, self.nursery, self.pause_s = world, nursery, {}
+        self.uploads = {}
         self.red, self.blue = await tenants(world)
         self.members = [self.red, self.blue]
         replica = Mock(require=lambda: SimpleNamespace(level=world.level), now_ms=lambda: 0)
@@ -82,7 +83,8 @@ class Scene:
         while True:
             await trio.sleep(1)
             for one in self.members:
-                await one.call("meta.renew", meta.Renew(session=one.session, shards=(0, 1, 2, 3)))
+                renew = meta.Renew(session=one.session, shards=(0, 1, 2, 3), uploads=self.uploads)
+                await one.call("meta.renew", renew)
 
 
 def play(scenario):
@@ -123,6 +125,21 @@ def test_a_snapshot_that_needs_the_client_fails_and_pauses_no_writer(coverage):
             await scene.snapshot(coverage)
         assert FLUSH_S <= trio.current_time() - began < FLUSH_S + PROMPT_S + 1
         assert not any(scene.pause_s.values())
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("stage", [Stage.FLUSH, Stage.DRAIN, Stage.FREEZE])
+@pytest.mark.parametrize("is_cut_off", [False, True])
+def test_a_refusal_names_only_the_client_that_cannot_store_its_changes(stage, is_cut_off):
+    async def scenario(scene):
+        scene.uploads = {"": not is_cut_off}
+        await trio.sleep(2)
+        with pytest.raises(Refused) as refusal:
+            await scene.shards.stage(1, stage, EVERYTHING, timeout_s=FLUSH_S + 20)
+        cause = ", which cannot reach the storage nodes" * is_cut_off
+        named = f"in time: {scene.red.peer.name} (session {scene.red.session}){cause}: "
+        assert named in str(refusal.value)
 
     play(scenario)
 
