@@ -132,6 +132,8 @@ def test_a_failback_does_not_merge_the_rollback_of_a_restored_primary(sites, tmp
     assert "cfs admin release" in cfs(*failback, check=False).stderr
     admin(b, "admin", "release")
     assert "--no-merge" in cfs(*failback, check=False).stderr
+    assert "cfs admin review" in cfs(*failback, "--no-merge", check=False).stderr
+    admin(b, "admin", "review", "--done")
     admin(b, "failback", "--no-merge")
     admin(a, "admin", "release")
     catch_up(a, b)

@@ -63,6 +63,7 @@ async def _refused(rig: Rig, site: Site, words: str, **options: Any) -> None:
         assert job.state == JobState.FAILED, job
         assert words in job.last_error, job
     assert everything() == before
+    assert not site.cluster.root_server().jobs.active("merge-plan")
 
 
 async def _set_aside(rig: Rig, site: Site) -> dict[str, str]:

@@ -169,6 +169,16 @@ class Failback:
                 f"{other} is its secondary; to swap the roles, run cfs failover {other}"
             )
 
+    async def _check_anew(self, site: SiteRecord | None) -> None:
+        """Like `_check`, but ask a secondary whether it has just diverged by going back."""
+        try:
+            self._check({})
+        except Refused:
+            if site is not None and site.role == SiteRole.WRITES:
+                with suppress(Refused):
+                    self._site_state.observed.peer = await self._reach(site)
+            self._check({})
+
     async def _begin(self, request: admin.SiteFailback, by: str) -> admin.JobId:
         spec = Spec(no_merge=request.no_merge, independent=request.independent)
         return admin.JobId(id=await self._start(by, spec, request.rate, dry_run=request.dry_run))
@@ -183,6 +193,9 @@ class Failback:
                     f"--independent {path}: give a directory below the root of the file system, "
                     "such as /projects"
                 )
+        for job in self._jobs.active(PLAN_KIND):
+            if job.state == JobState.FAILED and not dry_run:  # it would remain a problem
+                await self._jobs.control(job.number, state=JobState.CANCELLED)
         for job in self._jobs.active(kind):
             begun = msgspec.convert(job.spec, Spec)
             other = spec.options not in (Options(), begun.options)
@@ -198,13 +211,7 @@ class Failback:
             if job.state != JobState.RUNNING or rate is not None:
                 await self._jobs.control(job.number, state=JobState.RUNNING, rate=rate)
             return job.number
-        try:
-            self._check({})
-        except Refused:
-            if is_primary:  # the secondary may have just diverged by going back
-                with suppress(Refused):
-                    self._site_state.observed.peer = await self._reach(site)
-            self._check({})
+        await self._check_anew(site)
         remote = await self._reach(site)
         diverged = site is not None and site.role == SiteRole.ASIDE
         if not is_primary and not remote.safe_failback and (diverged or dry_run):
