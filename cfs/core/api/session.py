@@ -125,6 +125,8 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """
     serial: int = 0
     """The client's current certificate, which may be newer than that of the connection."""
+    drained: dict[int, int] = {}
+    """`OpenSession.revocations` by shard, where that is not 0 and the client's queue is empty."""
 
 
 class RenewReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

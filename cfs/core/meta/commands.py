@@ -16,6 +16,7 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     GrantCredit        Done            let it exceed quotas by what it has accepted under them
     ParkSession        Done            record a long silence, so that no leader waits for a session
     ResumeSession      Done            record that the session's client is back
+    NoteDrained        Done            record that it has sent what it had queued before a loss
     Replay             Done            apply a client's journalled writes to their file
     ReplayQueue        QueueReplayed   apply a client's journalled changes of directories
     Refuse             Refused         record a refusal as an operation's reply
@@ -348,6 +349,15 @@ class GrantCredit(msgspec.Struct, frozen=True, array_like=True, kw_only=True, ta
     inos: tuple[int, ...] | None = None
 
 
+class NoteDrained(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="drained"):
+    """Record that a client's queue was empty after it had learned of that many revocations."""
+
+    LEVEL: ClassVar[int] = levels.RETURNING_CLIENTS
+
+    session: int
+    revocations: int
+
+
 class ParkSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="park"):
     """Take all READ leases from a session that has long been silent, and store its pins."""
 
@@ -574,6 +584,7 @@ Command: TypeAlias = (
     | RevokeLocks
     | RecordChanges
     | GrantCredit
+    | NoteDrained
     | ParkSession
     | ResumeSession
     | Replay

@@ -46,7 +46,15 @@ from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import access, acl, change, keys, leases
 from cfs.core.meta.commands import RecordChanges
 from cfs.core.meta.draft import Draft
-from cfs.core.meta.records import INODE, LOST_DELEGATIONS, SESSION, History, Inode, LostDelegations
+from cfs.core.meta.records import (
+    INODE,
+    LOST_DELEGATIONS,
+    SESSION,
+    History,
+    Inode,
+    LostDelegations,
+    Session,
+)
 from cfs.core.meta.results import Done
 
 CHANGES_MAX = 16_384
@@ -139,10 +147,16 @@ def removed(draft: Draft, parent: int, name: bytes, session: int = 0) -> None:
 
 def check_unused(kv: Reader, ino: int) -> None:
     """Raise ENOTEMPTY if an open session has lost a directory, and may have queued names in it."""
-    for history in _histories(kv, ino):
+    if any(session.drained < session.revocations for session in _losers(kv, _histories(kv, ino))):
+        raise FsError(errno.ENOTEMPTY, f"directory {ino} may have entries that are not stored")
+
+
+def _losers(kv: Reader, histories: Iterable[History]) -> Iterator[Session]:
+    """Yield the open sessions of histories, except those that acknowledge no unstored change."""
+    for history in histories:
         value = kv.get(keys.session(history.session))
-        if value is not None and SESSION.decode(value).open:
-            raise FsError(errno.ENOTEMPTY, f"directory {ino} may have entries that are not stored")
+        if value is not None and (session := SESSION.decode(value)).open and not session.no_grace:
+            yield session
 
 
 def is_unaffected(

@@ -222,6 +222,8 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     """Whether the client is a gateway, whose own clients go on elsewhere while it is silent."""
     first_loss: Annotated[int, levels.Since(levels.RETURNING_CLIENTS)] = 0
     """One above `State.limits` when it first lost a WRITE lease, or 0; see `credit`."""
+    drained: Annotated[int, levels.Since(levels.RETURNING_CLIENTS)] = 0
+    """The `revocations` from before which the client has no queued operation left."""
 
 
 class Holder(msgspec.Struct, frozen=True, array_like=True):

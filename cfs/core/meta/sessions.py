@@ -58,6 +58,7 @@ from cfs.core.meta.commands import (
     ExpireSession,
     ForgetSession,
     GrantCredit,
+    NoteDrained,
     OpenSession,
     ParkSession,
     Refuse,
@@ -251,6 +252,14 @@ def resume(draft: Draft, command: ResumeSession) -> Done:
         lost = () if command.revocations == session.revocations else session.lost_locks
         resumed = replace(session, silent_since_ns=0, pins=(), lost_locks=lost)
         _store(draft, command.session, resumed)
+    return Done()
+
+
+def note_drained(draft: Draft, command: NoteDrained) -> Done:
+    """Record that a session has no queued operation under the leases that it has lost."""
+    session = find(draft, command.session)
+    if session is not None and session.drained < command.revocations <= session.revocations:
+        _store(draft, command.session, replace(session, drained=command.revocations))
     return Done()
 
 

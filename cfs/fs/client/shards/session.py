@@ -675,6 +675,11 @@ class Session:
             unpinned=self._holder.unpinned() if self.level() >= levels.SILENT_SESSIONS else None,
             uploads=self._holder.upload_report(),
             serial=self.serial(),
+            drained={
+                s.shard: s.revocations
+                for s in states
+                if s.revocations and s.data.newest is None and s.names.newest is None
+            },
         )
         sent = trio.current_time()
         try:

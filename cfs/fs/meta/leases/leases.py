@@ -55,6 +55,7 @@ class Session:
 
     __slots__ = (
         "doomed",
+        "drained",
         "failing_since",
         "generation",
         "lapsed",
@@ -88,6 +89,8 @@ class Session:
         """The highest `Renew.generation` that the client has sent."""
         self.unpinned: tuple[int, ...] | None = None
         """See `Renew.unpinned`."""
+        self.drained = 0
+        """The highest `Renew.drained` that is recorded, or is being proposed."""
         self.doomed = False
         self.lapsed = False
         self.restarts = False

@@ -744,10 +744,24 @@ class ShardLeader:
         entry.restarts, entry.unpinned = request.restarts, request.unpinned
         entry.serial = request.serial
         entry.note_uploads(request.uploads)
+        drained = request.drained.get(self.shard, 0)
+        if drained > entry.drained and self.level >= levels.RETURNING_CLIENTS:
+            entry.drained = drained
+            self.background(self._note_drained, entry)
         self.table.drop(entry, drop, request.generation)
         if any(lease.modes & Lease.OPEN and lease.ino in self.orphans for lease in drop):
             self.wake_reaper()
         return True
+
+    async def _note_drained(self, entry: Session) -> None:
+        record = await restarting(read.session, self.group.state, entry.session)
+        if record is not None and record.drained < entry.drained <= record.revocations:
+            try:
+                await self.propose(
+                    commands.NoteDrained(session=entry.session, revocations=entry.drained)
+                )
+            except Retryable:
+                entry.drained = 0  # the next renewal repeats it
 
     def end_session(self, session: int, peer: Any, answered: int) -> None:
         """End a session at its client's request; see `meta.Renew`. Raises Refused."""

@@ -181,6 +181,14 @@ RECORDS = {
         commands.encode_batch(commands.Batch(5, (commands.GrantCredit(session=7, inos=(9,)),))),
         "92059193a6637265646974079109",
     ),
+    "note drained": (
+        commands.encode_batch(commands.Batch(5, (commands.NoteDrained(session=7, revocations=2),))),
+        "92059193a7647261696e65640702",
+    ),
+    "drained session": (
+        records.SESSION.encode(records.Session("a", True, 1, 2, 3, drained=4), 0),
+        "01000000009ea161c30102030090c2009090c20004",
+    ),
     "usage with credit": (
         records.USAGE.encode(records.Usage(cap_bytes=9, credit=records.Credit(1, 2, 3, 4)), 0),
         "0100000000990000000009ffffff9401020304",

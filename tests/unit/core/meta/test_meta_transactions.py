@@ -27,6 +27,7 @@ from cfs.core.meta.commands import (
     Empty,
     ExpireSession,
     MakeInode,
+    NoteDrained,
     PinParent,
     Reclaim,
     RecordChanges,
@@ -362,3 +363,18 @@ def test_a_link_from_another_shard_conflicts_only_with_a_queued_link(*, is_exact
     rename = Rename(parent=1, name=b"log", new_parent=1, new_name=b"old", ino=ino)
     assert is_unaffected(rename) == is_exact  # replicas at level 12 must agree with old releases
     assert not is_unaffected(Link(ino=ino, parent=1, name=b"lock"))
+
+
+def test_a_lost_directory_is_unused_once_its_client_has_drained_its_queue() -> None:
+    world = World(2)
+    far = remote_directory(world)
+    for _ in range(2):
+        world.op(Acquire(ino=far), shard=1)
+        world.one(1, RecordChanges(session=SESSION, inos=(far,)))
+        world.one(1, RevokeLeases(session=SESSION, inos=(far,)))
+    for revocations in 1, 3:  # outdated, and impossible
+        world.one(1, NoteDrained(session=SESSION, revocations=revocations))
+        with pytest.raises(FsError, match="not stored"):
+            prepare(world, 1, Empty(ino=far, if_unused=True))
+    world.one(1, NoteDrained(session=SESSION, revocations=2))
+    prepare(world, 1, Empty(ino=far, if_unused=True))

@@ -189,7 +189,16 @@ class UploadOperations:
                 await self._buckets.open(request, writes=True)
             ):
                 raise
-        return await self._buckets.remove(request)
+        try:
+            return await self._buckets.remove(request)
+        except S3Error as error:
+            if error.name != "BucketNotEmpty":
+                raise
+            raise S3Error(
+                error.name,
+                f"bucket {request.bucket} is still in use, perhaps by an offline mount with queued "
+                "files; try again later, or ask an administrator to run: cfs admin sessions",
+            ) from None
 
     async def list_parts(self, request: S3Request) -> Response:
         """Handle the S3 `ListParts` request."""

@@ -69,13 +69,15 @@ class RemovedBuckets:
 
     async def _remove_directory(self, bucket: Admitted) -> None:
         try:
-            await self._files.rmdir(self._root, bucket.name.encode(), ino=bucket.ino)
+            await self._files.rmdir(
+                self._root, bucket.name.encode(), ino=bucket.ino, if_unused=True
+            )
         except FsError as error:
             if error.errno != errno.ENOTEMPTY:
                 raise
             raise Refused(
                 "its copy stays closed, because it has objects that are locked or were "
-                "written in CFS; move or delete them"
+                "written in CFS, perhaps by an offline mount; move or delete them"
             ) from None
         finally:
             await self._files.sync_names()

@@ -184,7 +184,11 @@ class Buckets:
             )
         try:
             await self._files.rmdir(
-                access.root, bucket.name.encode(), ino=bucket.ino, caller=bucket.principal.caller
+                access.root,
+                bucket.name.encode(),
+                ino=bucket.ino,
+                caller=bucket.principal.caller,
+                if_unused=True,
             )
         except FsError as error:
             if error.errno == errno.ESTALE:

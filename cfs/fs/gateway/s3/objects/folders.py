@@ -6,7 +6,7 @@ a directory that is only a prefix, and its value says whether the gateway may re
     a fingerprint   the gateway made it for a key, and removes it with the last key in it, unless
                     its owner, group, mode or ACLs have changed since
     `1`             the same without a fingerprint, as earlier releases write it
-    `emptied`       a program made it and S3 deleted its last file: it stays, but is not listed
+    `emptied`       S3 deleted its last file or its folder object: it stays, but is not listed
 
 `KEPT` marks a directory that was an object when S3 stored a key in it. It is one again afterwards.
 """
@@ -52,6 +52,11 @@ async def mark_emptied(files: Files, attr: Attr) -> None:
     """Mark a directory emptied by an S3 delete, so that it is not listed as a folder object."""
     if not await _is_marked(files, attr):
         await files.setxattr(attr.ino, FOLDER, _EMPTIED)
+
+
+async def mark_deleted(files: Files, ino: int) -> None:
+    """Turn a folder object whose directory has to stay into a mere prefix."""
+    await files.setxattr(ino, FOLDER, _EMPTIED)
 
 
 async def _is_marked(files: Files, attr: Attr) -> bool:

@@ -99,6 +99,8 @@ async def sweep(tree: Tree, bucket: Bucket) -> None:
 async def remove(tree: Tree, bucket: Bucket) -> None:
     """Empty a bucket that holds no objects. Concurrent requests in it will retry."""
     for dentry, is_directory, caller in reversed(await find(tree, bucket) or ()):
-        delete = tree.files.rmdir if is_directory else tree.files.unlink
         with suppress(FsError):  # in use, or already removed
-            await delete(*dentry, caller=caller)
+            if is_directory:
+                await tree.files.rmdir(*dentry, caller=caller, if_unused=True)
+            else:
+                await tree.files.unlink(*dentry, caller=caller)

@@ -274,7 +274,7 @@ class Tree(Routes):
     async def _remove(self, file: ObjectFile) -> bool:
         try:
             if stat.S_ISDIR(file.attr.mode):
-                await self.files.rmdir(*file.dentry, ino=file.attr.ino, caller=file.caller)
+                await self._remove_folder(file)
             else:
                 await self.files.unlink(*file.dentry, ino=file.attr.ino, caller=file.caller)
         except FsError as error:
@@ -282,6 +282,16 @@ class Tree(Routes):
                 raise
             return False
         return True
+
+    async def _remove_folder(self, folder: ObjectFile) -> None:
+        """Delete a folder object. Its directory stays if a silent mount may have written there."""
+        ino = folder.attr.ino
+        try:
+            await self.files.rmdir(*folder.dentry, ino=ino, caller=folder.caller, if_unused=True)
+        except FsError as error:
+            if error.errno != errno.ENOTEMPTY or (await self.files.getattr(ino)).size:
+                raise
+            await folders.mark_deleted(self.files, ino)
 
     async def clean_up(
         self, bucket: Bucket, key: bytes, *, deleted: bool = False, emptied: bool = False
