@@ -14,6 +14,7 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     RevokeLocks        Done            take its locks on one file too
     RecordChanges      Done            record the changes of inodes that it is about to lose
     GrantCredit        Done            let it exceed quotas by what it has accepted under them
+    RecordEarlyLosses  Done            do both for the leases that it lost at a lower level
     ParkSession        Done            record a long silence, so that no leader waits for a session
     ResumeSession      Done            record that the session's client is back
     NoteDrained        Done            record that it has sent what it had queued before a loss
@@ -349,6 +350,30 @@ class GrantCredit(msgspec.Struct, frozen=True, array_like=True, kw_only=True, ta
     inos: tuple[int, ...] | None = None
 
 
+class EarlyLoss(msgspec.Struct, frozen=True, array_like=True):
+    """An inode whose WRITE lease was revoked, with its version and `Inode.charged` at that time."""
+
+    LEVEL: ClassVar[int] = levels.RETURNING_CLIENTS
+
+    ino: int
+    version: int
+    charged: int
+
+
+class RecordEarlyLosses(
+    msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="early_losses"
+):
+    """Make up for the `GrantCredit` and `RecordChanges` that a lower level did not allow.
+
+    Only an inode that is unchanged since the loss gets a history.
+    """
+
+    LEVEL: ClassVar[int] = levels.RETURNING_CLIENTS
+
+    session: int
+    losses: tuple[EarlyLoss, ...]
+
+
 class NoteDrained(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="drained"):
     """Record that a client's queue was empty after it had learned of that many revocations."""
 
@@ -584,6 +609,7 @@ Command: TypeAlias = (
     | RevokeLocks
     | RecordChanges
     | GrantCredit
+    | RecordEarlyLosses
     | NoteDrained
     | ParkSession
     | ResumeSession

@@ -86,10 +86,15 @@ def begin(draft: Draft, command: RecordChanges) -> Done:
     for ino in command.inos:
         inode = draft.find(ino) if leases.holder(draft, ino) == session else None
         if inode is not None and not leases.is_suspended(draft, session, ino):
-            others = [h for h in _valid(draft, ino, inode) if h.session != session]
-            version = 0 if stat.S_ISDIR(inode.mode) else inode.version
-            _store(draft, ino, [*others, History(session, version, b"", command.is_exact)])
+            restart(draft, session, ino, inode, is_exact=command.is_exact)
     return Done()
+
+
+def restart(draft: Draft, session: int, ino: int, inode: Inode, *, is_exact: bool) -> None:
+    """Give a session an empty history of an inode."""
+    others = [h for h in _valid(draft, ino, inode) if h.session != session]
+    version = 0 if stat.S_ISDIR(inode.mode) else inode.version
+    _store(draft, ino, [*others, History(session, version, b"", is_exact)])
 
 
 def forget(draft: Draft, ino: int) -> None:

@@ -61,6 +61,7 @@ from cfs.core.meta.commands import (
     NoteDrained,
     OpenSession,
     ParkSession,
+    RecordEarlyLosses,
     Refuse,
     ResumeSession,
     RevokeLeases,
@@ -213,6 +214,22 @@ def grant_credit(draft: Draft, command: GrantCredit) -> Done:
     for ino in lost if draft.state.limits else ():
         if (inode := draft.find(ino)) is not None:
             credit.add_reservation(draft, inode)
+    return Done()
+
+
+def record_early_losses(draft: Draft, command: RecordEarlyLosses) -> Done:
+    """Give a session the credit and the histories for leases that it lost at a lower level."""
+    owner = command.session
+    session = find(draft, owner)
+    if session is None or not session.open or session.no_grace:
+        return Done()
+    if not session.first_loss:
+        _store(draft, owner, replace(session, first_loss=draft.state.limits + 1))
+    for loss in command.losses:
+        if (inode := draft.find(loss.ino)) is not None:
+            credit.add_reservation(draft, replace(inode, charged=loss.charged))
+            if inode.version == loss.version:
+                lost_delegations.restart(draft, owner, loss.ino, inode, is_exact=True)
     return Done()
 
 

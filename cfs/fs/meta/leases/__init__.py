@@ -5,6 +5,7 @@ recalls        recalls leases from clients
 turns          shares out contended inodes in bounded turns
 entry_history  the names that changed in shared directories, from one turn to the next
 revocations    takes leases and locks from clients that do not answer
+early_losses   the leases that were revoked before an upgrade was finished
 latch          in-process locks on directory entries and inodes
 lock_queue     wait queues for file locks
 lock_closes    asks the holders of locks to finish their closes

@@ -56,6 +56,7 @@ from cfs.core.meta.trash import is_enabled
 from cfs.fs.kv.prefetch import NotCached, Restartable, rehearse_each, restarting
 from cfs.fs.meta.journal.replayer import Replayer, ended_by
 from cfs.fs.meta.leases.contention import Contention
+from cfs.fs.meta.leases.early_losses import EarlyLosses
 from cfs.fs.meta.leases.entry_history import EntryHistory
 from cfs.fs.meta.leases.latch import Latches
 from cfs.fs.meta.leases.leases import FORGET_S, TERM_MS, LeaseTable, Session, not_owned
@@ -197,6 +198,7 @@ class ShardLeader:
     ) -> None:
         """Construct the components that pass leases and locks from one client to another."""
         shard, group = self.shard, self.group
+        self._early_losses = EarlyLosses(group, lambda: self.level, self._propose)
         self.revocations = Revocations(
             shard=shard,
             table=self.table,
@@ -314,9 +316,9 @@ class ShardLeader:
         """
         journals = ended_by(batch)
         if journals is None:
-            return await self._propose(*batch)
+            return await self._early_losses.propose(*batch)
         async with self.replayer.replayed(journals):
-            return await self._propose(*batch)
+            return await self._early_losses.propose(*batch)
 
     async def _propose(self, *batch: commands.Command) -> tuple[int, list[Any]]:
         has_expiry = self._level() >= levels.TRUSTED_TIME
@@ -775,6 +777,8 @@ class ShardLeader:
 
         async def step() -> None:
             self.locks.sweep()
+            if self._early_losses.is_due:  # an idle shard must not leave them to an election
+                await self.propose()
             page = await restarting(self._session_sweep.next_page, self.group.state)
             await self.silences.sweep(session for session, record in page.items() if record.open)
             obsolete = self._session_sweep.obsolete(page, trio.current_time())

@@ -181,6 +181,14 @@ RECORDS = {
         commands.encode_batch(commands.Batch(5, (commands.GrantCredit(session=7, inos=(9,)),))),
         "92059193a6637265646974079109",
     ),
+    "early losses": (
+        commands.encode_batch(
+            commands.Batch(
+                5, (commands.RecordEarlyLosses(session=7, losses=(commands.EarlyLoss(9, 2, 3),)),)
+            )
+        ),
+        "92059193ac6561726c795f6c6f73736573079193090203",
+    ),
     "note drained": (
         commands.encode_batch(commands.Batch(5, (commands.NoteDrained(session=7, revocations=2),))),
         "92059193a7647261696e65640702",

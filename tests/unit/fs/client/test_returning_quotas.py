@@ -4,24 +4,25 @@ from __future__ import annotations
 
 import errno
 import os
+from contextlib import nullcontext
 
 import pytest
 import trio
 from msgspec.structs import replace
 
+from cfs.core import levels
 from cfs.core.api.quota import TREE, Domain
 from cfs.core.errors import FsError
 from cfs.core.meta import commands
 from cfs.core.meta.quota_commands import Cap
 from cfs.fs.client.files import Files
+from cfs.fs.meta.leases import early_losses
 from tests.unit.fs.client.test_quotas import ALICE, MIB, ExhaustedRoot, limit
 from tests.unit.fs.client.world import World, run
 
 
 async def apply(world: World, *batch: commands.Command) -> None:
-    await world.groups[1].propose(
-        commands.encode_batch(commands.Batch(world.clock.time_ns(), batch))
-    )
+    await world.services[world.shared.leader].shard_leader(0).propose(*batch)
 
 
 async def clients(world: World) -> tuple[Files, Files]:
@@ -118,3 +119,69 @@ def test_a_retired_key_loses_no_name_behind_a_queued_commit() -> None:
             assert await files.read_file("/in/later") == b"later"
 
     run(scenario, seeds=1)
+
+
+@pytest.mark.old_level
+@pytest.mark.parametrize("case", ["create", "election", "quota", "lock before", "lock after"])
+def test_a_client_that_sleeps_through_an_upgrade_is_protected(case: str) -> None:
+    async def scenario(world: World) -> None:
+        async def use_the_name() -> None:
+            await b.write_file("/in/report", b"lock", sync=True)
+            await b.unlink(work, b"report")
+            await b.sync()
+
+        a, b = await clients(world)
+        work = (await a.mkdir(1, b"in", 0o755)).ino
+        await a.write_file("/in/first", b"1")
+        await a.sync()
+        await a.list_directory("/")
+        await a.walk("/in")
+        world.cut.add("a")
+        await a.write_file("/in/report", b"queued")
+        await b.list_directory("/in")  # takes the delegation
+        if case == "lock before":
+            await use_the_name()
+        world.raise_level()
+        if case == "election":
+            await trio.sleep(15)
+            world.lead(2)
+        elif case == "quota":
+            await apply(world, first_limit(ALICE, 1, 1))
+        elif case == "lock after":
+            await use_the_name()
+        if case != "quota":
+            await b.write_file("/in/unrelated", b"x", sync=True)
+        world.cut.clear()
+        if "lock" in case:
+            with pytest.raises(FsError):
+                await a.sync()
+            assert b"report" not in [entry.name for entry in await b.list_directory("/in")]
+        else:
+            await a.sync()
+            assert await b.read_file("/in/report") == b"queued"
+
+    run(scenario, seeds=1, level=levels.LOST_DELEGATIONS - 1)
+
+
+@pytest.mark.old_level
+@pytest.mark.parametrize("is_remembered", [True, False])
+def test_a_reservation_that_was_revoked_before_an_upgrade_becomes_credit(
+    monkeypatch: pytest.MonkeyPatch, *, is_remembered: bool
+) -> None:
+    async def scenario(world: World) -> None:
+        a, b = await clients(world)
+        await limit(world, MIB)
+        ino = (await a.write_file("/thesis", b"s", sync=True)).ino
+        handle = await a.open(ino, os.O_WRONLY)
+        await a.write(handle, 1, b"u" * 100_000)
+        world.cut.add("a")
+        await b.getattr(ino)
+        world.raise_level()
+        await b.write_file("/other", bytes(MIB - 10), sync=True)
+        world.cut.clear()
+        with nullcontext() if is_remembered else pytest.raises(FsError):
+            await a.fsync(handle)
+
+    if not is_remembered:
+        monkeypatch.setattr(early_losses, "LOSSES_MAX", 0)
+    run(scenario, seeds=1, level=levels.RETURNING_CLIENTS - 1)

@@ -1,0 +1,89 @@
+"""Remembers the WRITE leases that were revoked before the feature level could protect their client.
+
+A mount can sleep through the end of an upgrade. The first log entry at the new level then begins
+with `RecordEarlyLosses`, which gives the mount the histories and the quota credit that a later
+revocation would have given it. The leader's memory is enough for that: another leader does not know
+a silent client's software, and so the upgrade is not finished without that client.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Sequence
+from itertools import islice
+from typing import Any
+
+from cfs.core import levels
+from cfs.core.meta import commands, read
+from cfs.fs.meta.replicas.host import Group
+
+LOSSES_MAX = 16_384
+"""The most leases that are remembered, the latest ones. They make an entry of about 300 KB."""
+
+_Proposal = tuple[int, list[Any]]
+
+
+class EarlyLosses:
+    """Passes on a shard leader's proposals, and notes or records the early losses."""
+
+    def __init__(
+        self, group: Group, level: Callable[[], int], propose: Callable[..., Awaitable[_Proposal]]
+    ) -> None:
+        self._group = group
+        self._level = level
+        self._propose = propose
+        self._losses: dict[tuple[int, int], commands.EarlyLoss] = {}
+        """By session and inode, oldest first."""
+
+    @property
+    def is_due(self) -> bool:
+        """Whether there are losses that the next entry will record."""
+        return bool(self._losses) and self._level() >= levels.RETURNING_CLIENTS
+
+    async def propose(self, *batch: commands.Command) -> _Proposal:
+        """Replicate commands as one entry; return its index and their results."""
+        session, charged = self._unprotected(batch)
+        index, results = await (self._record(batch) if self.is_due else self._propose(*batch))
+        for ino, size in charged.items():  # no other entry can have changed them yet
+            if (inode := read.inode(self._group.state, ino)) is not None:
+                self._losses.pop((session, ino), None)
+                self._losses[session, ino] = commands.EarlyLoss(ino, inode.version, size)
+        if (excess := len(self._losses) - LOSSES_MAX) > 0:
+            self._losses = dict(islice(self._losses.items(), excess, None))
+        return index, results
+
+    def _unprotected(self, batch: Sequence[commands.Command]) -> tuple[int, dict[int, int]]:
+        """Return the session that loses leases without credit, and each inode's reservation."""
+        if not batch or type(batch[0]) is commands.GrantCredit:
+            return 0, {}
+        match command := batch[-1]:
+            case commands.RevokeLeases():
+                inos = command.inos
+            case commands.RevokeLocks():
+                inos = (command.ino,)
+            case _:
+                return 0, {}
+        state, session = self._group.state, command.session
+        return session, {
+            ino: inode.charged
+            for ino in inos
+            if read.write_lease(state, ino) == session
+            and not read.is_suspended(state, session, ino)
+            and (inode := read.inode(state, ino)) is not None
+        }
+
+    async def _record(self, batch: Sequence[commands.Command]) -> _Proposal:
+        losses, self._losses = self._losses, {}
+        by_session: defaultdict[int, list[commands.EarlyLoss]] = defaultdict(list)
+        for (session, _), loss in losses.items():
+            by_session[session].append(loss)
+        ahead = [
+            commands.RecordEarlyLosses(session=session, losses=tuple(own))
+            for session, own in by_session.items()
+        ]
+        try:
+            index, results = await self._propose(*ahead, *batch)
+        except BaseException:
+            self._losses = losses | self._losses
+            raise
+        return index, results[len(ahead) :]
