@@ -2,13 +2,14 @@
 
 A quota reservation ends with its lease, and a new limit takes effect without a silent client. The
 quota may therefore be full when that client returns. Its commits and queued operations may then
-exceed the cap by the domain's *credit*, which has two sources:
+exceed the cap by the domain's *credit*, which has three sources:
 
 * the reservations that were revoked, up to the cap and to `BYTES_MAX`;
 * `BYTES_MAX` and `INODES_MAX` once, if the domain gets its first limit after the client's loss.
   The shard cannot know what was accepted, but nothing had limited the client until then.
+* what the earlier domains of a lost file allowed, up to `BYTES_MAX`, if `chown` moves the file.
 
-Both follow from the shard's own records, and not from a client's claims. All sessions share the
+All follow from the shard's own records, and not from a client's claims. All sessions share the
 credit, and using it reduces it. A domain above its cap gets no reservation, and so no more credit.
 
 A quota tree that is newer than the loss also lets queued renames and links of files cross its
@@ -23,7 +24,7 @@ from msgspec.structs import replace
 
 from cfs.core.api.quota import TREE, UNLIMITED, Domain
 from cfs.core.kv import prefix_end
-from cfs.core.meta import keys, quota, volumes
+from cfs.core.meta import keys, lost_delegations, quota, volumes
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.records import SESSION, Credit, Inode, Usage
 
@@ -42,6 +43,28 @@ def add_reservation(draft: Draft, inode: Inode) -> None:
             most = BYTES_MAX if usage.cap_bytes == UNLIMITED else min(BYTES_MAX, usage.cap_bytes)
             after = replace(before, revoked=max(before.revoked, min(most, before.revoked + held)))
             draft.usage_changes.set_usage(domain, replace(usage, credit=after))
+
+
+def follow_owner(draft: Draft, ino: int, before: Inode) -> None:
+    """Give credit to the new user and group of a file whose writer has lost its lease.
+
+    That client's writes were limited only by the file's earlier domains. The change of the owner
+    must have been committed.
+    """
+    after, changes = draft.inode(ino), draft.usage_changes
+    earlier = quota.domains(before)
+    joined = [domain for domain in quota.domains(after) if domain not in earlier]
+    if not (joined and stat.S_ISREG(after.mode) and lost_delegations.is_awaited(draft, ino, after)):
+        return
+    limited = [usage for usage in map(changes.usage, earlier) if usage.cap_bytes != UNLIMITED]
+    allowed = (usage.credit or Credit() for usage in limited)
+    size = min((credit.revoked + credit.bytes for credit in allowed), default=BYTES_MAX)
+    for domain in joined:
+        usage = changes.usage(domain)
+        if size and usage.cap_bytes != UNLIMITED and quota.remaining(usage)[0] >= 0:
+            old = usage.credit or Credit()
+            new = replace(old, revoked=min(BYTES_MAX, old.revoked + size))
+            changes.set_usage(domain, replace(usage, credit=new))
 
 
 def of_new_limit(draft: Draft) -> Credit | None:

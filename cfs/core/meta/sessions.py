@@ -28,6 +28,7 @@ from cfs.core.api.meta import (
     Commit,
     OpResult,
     ReserveInos,
+    SetAttr,
 )
 from cfs.core.errors import (
     CfsError,
@@ -350,7 +351,11 @@ def _apply(draft: Draft, session: int, seq: int, op: ClientOp) -> OpResult:
             watching.observe(draft, session, op, result.attrs)
         draft.put(key, ANSWER.encode(result, since))
         draft.usage_changes.enforced = True
-        draft.commit()
+        if type(op) is SetAttr and draft.state.limits and (before := draft.before(op.ino)):
+            draft.commit()
+            credit.follow_owner(draft, op.ino, before)
+        else:
+            draft.commit()
     except (Retryable, Corrupt, Newer):
         raise
     except CfsError as error:

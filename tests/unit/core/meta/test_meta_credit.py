@@ -5,7 +5,7 @@ import errno
 import pytest
 
 from cfs.core.api.meta import Acquire, Commit, Create, Link, Rename, SetAttr, SuspendLeases
-from cfs.core.api.quota import TREE, UNLIMITED, USER, Charge, Domain
+from cfs.core.api.quota import GROUP, TREE, UNLIMITED, USER, Charge, Domain
 from cfs.core.errors import from_wire
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import credit, quota, read
@@ -15,6 +15,7 @@ from cfs.core.meta.commands import (
     GrantCredit,
     MarkTree,
     OpenSession,
+    RecordChanges,
     RevokeLeases,
     SetCaps,
 )
@@ -47,7 +48,10 @@ class Shard(World):
     def revoke(self, ino, session=SESSION):
         inos = (ino,)
         self.apply(
-            0, GrantCredit(session=session, inos=inos), RevokeLeases(session=session, inos=inos)
+            0,
+            GrantCredit(session=session, inos=inos),
+            RecordChanges(session=session, inos=inos),
+            RevokeLeases(session=session, inos=inos),
         )
 
     def errno_of(self, op, session=SESSION, *, chained=True):
@@ -170,3 +174,24 @@ def test_only_a_queued_name_of_a_file_crosses_the_boundary_of_a_later_tree(case)
     assert trees == ([tree, tree, 0, tree] if is_allowed else [0, 0, tree, tree])
     directory = Rename(parent=ROOT_INO, name=b"2", new_parent=tree, new_name=b"directory")
     assert shard.errno_of(directory) == errno.EXDEV
+
+
+@pytest.mark.parametrize("reserved", [0, 400])
+def test_a_new_group_gets_only_the_credit_of_a_lost_file(reserved):
+    shard, group = Shard(), Domain(GROUP, 2)
+    shard.limit(0, domain=group)
+    if reserved:
+        shard.limit(1000)
+    lost, later, other = shard.make(), shard.make(), shard.make(OTHER)
+    shard.op(Charge(ino=lost, size=reserved))
+    shard.revoke(lost)
+    shard.revoke(later)
+    shard.op(SetAttr(ino=other, gid=2), session=OTHER)
+    assert quota.usage(shard.kvs[0], group).credit is None
+    shard.op(SetAttr(ino=lost, gid=2), session=OTHER)
+    most = reserved or credit.BYTES_MAX
+    assert not shard.writes(other, 1, OTHER)
+    assert not shard.writes(lost, most + 1)
+    assert shard.writes(lost, most)
+    shard.op(SetAttr(ino=later, gid=2), session=OTHER)  # the group is above its cap now
+    assert not shard.writes(later, 1)

@@ -11,7 +11,7 @@ import trio
 from msgspec.structs import replace
 
 from cfs.core import levels
-from cfs.core.api.quota import TREE, Domain
+from cfs.core.api.quota import TREE, USER, Domain
 from cfs.core.errors import FsError
 from cfs.core.meta import commands
 from cfs.core.meta.quota_commands import Cap
@@ -66,6 +66,30 @@ def test_accepted_writes_are_stored_beyond_the_quota(case: str) -> None:
         assert refusal.value.errno == errno.EDQUOT
         with pytest.raises(FsError) as refusal:
             await a.fallocate(handle, 0, 100_001, 4)
+        assert refusal.value.errno == errno.EDQUOT
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("was_limited", [False, True])
+def test_accepted_writes_follow_their_file_to_a_full_quota(*, was_limited: bool) -> None:
+    async def scenario(world: World) -> None:
+        a, b = await clients(world)
+        full = Cap(domain=Domain(USER, 7), bytes=10, inodes=10)
+        await apply(world, commands.SetCaps(term=1, caps=(full,), version=1))
+        if was_limited:
+            await limit(world, MIB, version=2)
+        ino = (await a.write_file("/thesis", b"s", sync=True)).ino
+        handle = await a.open(ino, os.O_WRONLY)
+        await a.write(handle, 1, b"u" * 100_000)
+        world.cut.add("a")
+        await b.setattr(ino, uid=7)
+        await b.sync()
+        world.cut.clear()
+        await a.fsync(handle)
+        assert await b.read_file("/thesis") == b"s" + b"u" * 100_000
+        with pytest.raises(FsError) as refusal:
+            await a.write(handle, 100_001, b"more")
         assert refusal.value.errno == errno.EDQUOT
 
     run(scenario, seeds=1)
