@@ -247,6 +247,8 @@ class SilentSessions(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     """
     certificates: tuple[ShownCertificate, ...] | None = None
     """Those of all sessions whose process may be alive, if requested. Older leaders send None."""
+    connected: tuple[int, ...] = ()
+    """The sessions in `maybe_older` that are not silent, and are known to be older."""
 
 
 class EndSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterable
 import trio
 
 from cfs.core import levels
-from cfs.core.api.cluster import Role
 from cfs.core.api.session import KeptSpace, SilentSession, SilentSessions
 from cfs.core.errors import NotFound, Refused, Retryable
 from cfs.core.ids import ROOT_INO
@@ -157,10 +156,9 @@ class Silences:
         return record.no_grace or self._revocations.is_succeeded(session)
 
     def _may_be_older(self, session: int) -> bool:
-        """Return whether a session may belong to a mount or gateway with an older release."""
+        """Return whether a session may belong to an older release. A mount may have any role."""
         if (entry := self._table.sessions.get(session)) is not None:
-            is_client = entry.peer.role in (Role.CLIENT, Role.READER, Role.GATEWAY)
-            return is_client and entry.peer.newest < levels.newest()
+            return entry.peer.newest < levels.newest()
         parked = self._table.parked.get(session)
         return parked is None or parked.may_be_older
 
@@ -215,6 +213,7 @@ class Silences:
             for session, record in sessions.items()
             if (silent_s := self._silent_s(session, record)) >= LISTED_S
         ]
+        connected = self._table.sessions.keys() - {session for _, session, _ in silent}
         silent.sort(key=lambda row: row[0], reverse=True)
         rows = tuple(
             SilentSession(
@@ -231,7 +230,10 @@ class Silences:
             for silent_s, session, record in silent[:LISTED_MAX]
         )
         return SilentSessions(
-            sessions=rows, omitted=len(silent) - len(rows), maybe_older=dict(older[:LISTED_MAX])
+            sessions=rows,
+            omitted=len(silent) - len(rows),
+            maybe_older=dict(older[:LISTED_MAX]),
+            connected=tuple(session for session, _ in older[:LISTED_MAX] if session in connected),
         )
 
     async def end(self, session: int) -> None:

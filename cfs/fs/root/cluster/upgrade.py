@@ -172,8 +172,12 @@ class Upgrade:
         return await self._with_silent_clients()
 
     async def _with_silent_clients(self) -> UpgradeProgress:
-        """Return the status with the clients that no heartbeat shows, as they are not connected."""
+        """Return the status with the clients that no heartbeat shows.
+
+        Those are not connected, or have the role of an administrator or a node.
+        """
         sessions: dict[int, str] = {}
+        connected: set[str] = set()
         unanswered: list[int] = []
 
         async def ask(shard: ShardId) -> None:
@@ -183,12 +187,15 @@ class Upgrade:
                     group_of(shard), META_SILENT, request, timeout_s=SHARD_TIMEOUT_S
                 )
                 sessions.update(reply.maybe_older)
+                connected.update(reply.maybe_older[session] for session in reply.connected)
             except CfsError:
                 unanswered.append(shard)
 
         if self.upgrade_status().level < levels.newest():
             await self._all_shards.each(ask)
         status = self.upgrade_status()
+        others = sorted(connected.difference(status.mounts, status.older))[:MOUNTS_MAX]
+        status = replace(status, mounts=(*status.mounts, *others))
         known = {*status.mounts, *(node.name for node in self._nodes())}  # nodes have sessions too
         silent = [
             f"{name} (session {s})" for s, name in sorted(sessions.items()) if name not in known

@@ -12,6 +12,7 @@ import pytest
 import trio
 
 from cfs.core import levels
+from cfs.core.api.cluster import Role
 from cfs.core.api.locking import LOCK_GRACE_S, OFFSET_MAX
 from cfs.core.api.meta import Commit
 from cfs.core.errors import DeadlineExceeded, FsError, NotFound, Refused, Unavailable
@@ -524,6 +525,25 @@ def test_a_silent_clients_software_is_unknown_to_a_new_leader(*, is_older: bool)
             world.cut.clear()
             await trio.sleep(15)
         assert not doubted()
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("role", [Role.ADMIN, Role.STORAGE])
+@pytest.mark.parametrize("is_older", [False, True])
+def test_an_older_mount_is_reported_whatever_its_role(role: Role, *, is_older: bool) -> None:
+    async def scenario(world: World) -> None:
+        a, _, _ = await clients(world)
+        session, leader = a.client.session.id, leader_of(world)
+        entry = leader.table.sessions[session]
+        entry.peer.role = role
+        entry.peer.newest -= is_older
+        report = leader.silences.report()
+        assert list(report.maybe_older) == list(report.connected) == [session] * is_older
+        world.cut.add("a")
+        await trio.sleep(10)
+        report = leader.silences.report()
+        assert (list(report.maybe_older), report.connected) == ([session] * is_older, ())
 
     run(scenario, seeds=1)
 

@@ -69,6 +69,7 @@ class Shards:
         self.totals = {}
         self.maybe_older = {}
         self.certificates = ()
+        self.connected = ()
 
     async def call(self, _group, method, _request, **_options):
         await trio.lowlevel.checkpoint()
@@ -78,7 +79,10 @@ class Shards:
             return meta.StatFsReply(inodes=1, logical_bytes=0, inline_bytes=0, **self.totals)
         if method == "meta.silent":
             return SilentSessions(
-                sessions=(), maybe_older=self.maybe_older, certificates=self.certificates
+                sessions=(),
+                maybe_older=self.maybe_older,
+                certificates=self.certificates,
+                connected=self.connected,
             )
         page = ReferencedPage(segments={}, keys_read=0, resume=b"")
         return InternalReply(result=msgspec.msgpack.encode(page))

@@ -377,6 +377,15 @@ async def test_a_client_of_unknown_software_blocks_the_upgrade_until_it_is_evict
     assert not (await stage.admin("upgrade_status"))["silent"]
 
 
+@pytest.mark.old_level
+@staged(level=levels.newest() - 1)
+async def test_an_older_mount_that_no_heartbeat_names_blocks_the_upgrade(stage):
+    stage.shards.maybe_older, stage.shards.connected = {7: "admin", 8: "m1"}, (7, 8)
+    with pytest.raises(Refused, match="with older software: admin, m1: run cfs remount"):
+        await stage.admin("upgrade_finish")
+    assert not (await stage.admin("upgrade_status"))["silent"]
+
+
 @promise("level_behind")
 async def test_a_node_reaches_the_level(stage):
     stage.nodes["s1"].beat = {"level": levels.newest() - 1}
