@@ -18,7 +18,7 @@ class GetHolders(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 class HolderInfo(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A client with its leases and locks on an inode.
 
-    `silent_s` is the time since its last renewal, or -1 if that is unknown.
+    `silent_s` is the time since it was last heard, or -1 if that is unknown.
     """
 
     session: int

@@ -93,7 +93,7 @@ def _report(leader: ShardLeader, ino: int, queues: dict[int, list[_Wait]]) -> Ge
                 session=session,
                 name=names.get(session, ""),
                 holds=", ".join(descriptions),
-                silent_s=now - entry.renewed_at if (entry := table.sessions.get(session)) else -1.0,
+                silent_s=now - entry.heard_at() if (entry := table.sessions.get(session)) else -1.0,
             )
             for session, descriptions in sorted(held.items())
         ),

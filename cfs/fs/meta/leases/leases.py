@@ -134,6 +134,10 @@ class Session:
         if self.lapsed:
             raise SessionUnknown(f"session {self.session} has lost leases; open it, then retry")
 
+    def heard_at(self) -> float:
+        """Return the last sign of life. On a slow link, renewals wait behind a large request."""
+        return max(self.renewed_at, self.peer.trickled_at)
+
     def trusted_until(self) -> float:
         """Return the trio time by which the client has stopped trusting its leases."""
         return self.renewed_at + (TERM_MS + MARGIN_MS) / 1000

@@ -134,8 +134,7 @@ class Revocations:
             return session in self._table.parked or (could_return and now >= term_over_at + grace_s)
         if now < entry.trusted_until():
             return False
-        # On a slow link, the renewals wait behind a large request.
-        if could_return and now >= max(entry.renewed_at, entry.peer.trickled_at) + grace_s:
+        if could_return and now >= entry.heard_at() + grace_s:
             return True
         return now >= entry.peer.hung_up_at + reconnect_s
 

@@ -34,6 +34,8 @@ PINS_MAX = 32_768
 """The most pins in a session's record, about 300 KB. Unlinked inodes come first."""
 LISTED_S = 5.0
 """The silence from which a session is listed and can be ended; its leases have run out by then."""
+UPLOADING_S = 15.0
+"""The same for a client that was uploading: its data can fill a link's queue for seconds."""
 LISTED_MAX = 1024
 
 
@@ -117,8 +119,7 @@ class Silences:
         for session in sorted({*sessions, *self._table.sessions, *self._table.absent}):
             await self._rehearse_parking(session, horizon)
             entry = self._table.sessions.get(session)
-            # On a slow link, the renewals wait behind a large request.
-            if entry is not None and max(entry.renewed_at, entry.peer.trickled_at) > horizon:
+            if entry is not None and entry.heard_at() > horizon:
                 continue
             record = read.session(self._group.state, session)
             if record is None or not record.open or self._revocations.is_deciding(session):
@@ -194,10 +195,15 @@ class Silences:
         if record.silent_since_ns:
             return max(FORGET_S, (self._clock.time_ns() - record.silent_since_ns) / 1e9)
         entry = self._table.sessions.get(session)
-        heard_at = self._recalls.term_over_at if entry is None else entry.renewed_at
+        heard_at = self._recalls.term_over_at if entry is None else entry.heard_at()
         return trio.current_time() - heard_at
 
     # --- for administrators
+
+    def _is_silent(self, session: int, record: records.Session) -> bool:
+        entry = self._table.sessions.get(session)
+        was_uploading = entry is not None and entry.uploaded_at >= entry.renewed_at - LISTED_S
+        return self._silent_s(session, record) >= (UPLOADING_S if was_uploading else LISTED_S)
 
     def report(self) -> SilentSessions:
         """List the silent sessions, and those that a higher feature level could evict."""
@@ -209,9 +215,9 @@ class Silences:
             if self._may_be_older(session) and not self._has_nothing_to_lose(session, record)
         ]
         silent = [
-            (silent_s, session, record)
+            (self._silent_s(session, record), session, record)
             for session, record in sessions.items()
-            if (silent_s := self._silent_s(session, record)) >= LISTED_S
+            if self._is_silent(session, record)
         ]
         connected = self._table.sessions.keys() - {session for _, session, _ in silent}
         silent.sort(key=lambda row: row[0], reverse=True)
@@ -244,7 +250,7 @@ class Silences:
             raise NotFound(
                 f"there is no session {session}; cfs admin sessions lists the silent ones"
             )
-        if self._silent_s(session, record) < LISTED_S:
+        if not self._is_silent(session, record):
             raise Refused(
                 f"session {session} of {record.name} is not silent; unmount there instead"
             )

@@ -22,6 +22,7 @@ from cfs.fs.client.buffers.dirty import HOLE_BYTES_MAX
 from cfs.fs.client.buffers.writeback import STREAM_BYTES_MIN
 from cfs.fs.client.files import Files
 from cfs.fs.meta.leases import revocations, silent_sessions
+from cfs.fs.meta.leases.holders import holders
 from cfs.fs.meta.shard import reaper
 from cfs.fs.meta.shard.leader import ShardLeader
 from tests.unit.fs.client.test_stalls import READ, WRITE, is_free
@@ -544,6 +545,28 @@ def test_an_older_mount_is_reported_whatever_its_role(role: Role, *, is_older: b
         await trio.sleep(10)
         report = leader.silences.report()
         assert (list(report.maybe_older), report.connected) == ([session] * is_older, ())
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("sign", ["none", "a slow request", "an upload"])
+def test_a_client_on_a_slow_link_is_not_called_silent(sign: str) -> None:
+    async def scenario(world: World) -> None:
+        a, _, work = await clients(world)
+        session, leader = a.client.session.id, leader_of(world)
+        entry = leader.table.sessions[session]
+        entry.note_uploads({"": sign == "an upload"})
+        world.cut.add("a")
+        await trio.sleep(8)
+        if sign == "a slow request":
+            entry.peer.trickled_at = trio.current_time()
+            assert [holder.silent_s for holder in holders(leader, work).holders] == [0]
+        assert len(leader.silences.report().sessions) == (sign == "none")
+        if sign != "none":
+            with pytest.raises(Refused, match="not silent"):
+                await leader.silences.end(session)
+        await trio.sleep(8)
+        assert [row.name for row in leader.silences.report().sessions] == ["a"]
 
     run(scenario, seeds=1)
 
