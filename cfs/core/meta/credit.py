@@ -46,7 +46,7 @@ def add_reservation(draft: Draft, inode: Inode) -> None:
 
 
 def follow_owner(draft: Draft, ino: int, before: Inode) -> None:
-    """Give credit to the new user and group of a file whose writer has lost its lease.
+    """Grant credit to the new user and group of a file whose writer has lost its lease.
 
     That client's writes were limited only by the file's earlier domains. The change of the owner
     must have been committed.

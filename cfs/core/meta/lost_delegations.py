@@ -91,7 +91,7 @@ def begin(draft: Draft, command: RecordChanges) -> Done:
 
 
 def restart(draft: Draft, session: int, ino: int, inode: Inode, *, is_exact: bool) -> None:
-    """Give a session an empty history of an inode."""
+    """Start an empty history of an inode for a session."""
     others = [h for h in _valid(draft, ino, inode) if h.session != session]
     version = 0 if stat.S_ISDIR(inode.mode) else inode.version
     _store(draft, ino, [*others, History(session, version, b"", is_exact)])

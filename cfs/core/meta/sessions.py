@@ -219,7 +219,7 @@ def grant_credit(draft: Draft, command: GrantCredit) -> Done:
 
 
 def record_early_losses(draft: Draft, command: RecordEarlyLosses) -> Done:
-    """Give a session the credit and the histories for leases that it lost at a lower level."""
+    """Record the credit and the histories for leases that a session lost at a lower level."""
     owner = command.session
     session = find(draft, owner)
     if session is None or not session.open or session.no_grace:
