@@ -169,7 +169,7 @@ class Failback:
                 f"{other} is its secondary; to swap the roles, run cfs failover {other}"
             )
 
-    async def _check_anew(self, site: SiteRecord | None) -> None:
+    async def _check_with_fresh_state(self, site: SiteRecord | None) -> None:
         """Like `_check`, but ask a secondary whether it has just diverged by going back."""
         try:
             self._check({})
@@ -211,7 +211,7 @@ class Failback:
             if job.state != JobState.RUNNING or rate is not None:
                 await self._jobs.control(job.number, state=JobState.RUNNING, rate=rate)
             return job.number
-        await self._check_anew(site)
+        await self._check_with_fresh_state(site)
         remote = await self._reach(site)
         diverged = site is not None and site.role == SiteRole.ASIDE
         if not is_primary and not remote.safe_failback and (diverged or dry_run):

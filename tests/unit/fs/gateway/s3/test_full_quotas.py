@@ -38,7 +38,7 @@ def bob(served: Served, bucket: str) -> Any:
 
 @contextmanager
 def room_for(served: Served, inodes: int) -> Iterator[None]:
-    """Give Bob an inode quota with this much room, which may be negative."""
+    """Set an inode quota for Bob with this much room, which may be negative."""
     domain = Domain(USER, BOB.uid)
 
     def limit(count: int) -> None:
