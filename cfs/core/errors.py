@@ -62,6 +62,11 @@ class CfsError(Exception):
         return bool(self.detail.get("outdated"))
 
     @property
+    def is_revoked(self) -> bool:
+        """Whether the call failed because the caller's certificate is revoked."""
+        return bool(self.detail.get("revoked")) or self.detail.get("reason") == "revoked"
+
+    @property
     def is_at_limit(self) -> bool:
         """Whether a node found this member at its limit of connections or of a call's rate."""
         return self.detail.get("reason") == "crowded"

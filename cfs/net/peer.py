@@ -360,7 +360,7 @@ class Peer:
 
     def _lost(self) -> CfsError:
         assert self._error is not None
-        return type(self._error)(str(self._error), peer=self.name)
+        return type(self._error)(str(self._error), peer=self.name, **self._error.detail)
 
     # --- connection lifecycle --------------------------------------------------------------------
 
@@ -500,7 +500,8 @@ class Peer:
         if self._error is not None:
             return
         # Store a copy: a raised error keeps its callers' frames alive.
-        self._error = (Refused if isinstance(error, Refused) else Unavailable)(str(error))
+        kind = Refused if isinstance(error, Refused) else Unavailable
+        self._error = kind(str(error), **_revocation(error))
         self._outbox.close()
         self._connection.close()
         self._calls.fail_all(self._lost)
@@ -641,11 +642,17 @@ class Peer:
         error = _read_error(message)
         if request_id == 0:
             kind = Refused if isinstance(error, Refused) else Unavailable
-            self._end(kind(f"{self.role} {self.name} closed the connection: {error}"))
+            text = f"{self.role} {self.name} closed the connection: {error}"
+            self._end(kind(text, **_revocation(error)))
             return
         call = self._calls.forget(request_id)
         if call is not None:
             self._calls.fail(call, error)
+
+
+def _revocation(error: CfsError) -> dict[str, str]:
+    """Return the one detail of a connection's last error that its callers need."""
+    return {"reason": "revoked"} if error.is_revoked else {}
 
 
 def _read_error(message: Received) -> CfsError:

@@ -392,7 +392,7 @@ class Pool:
             link.refused = isinstance(error, Refused)
             link.at_limit = error.is_at_limit
             link.outdated = isinstance(error, levels.Newer)
-            link.revoked = link.refused and error.detail.get("reason") == "revoked"
+            link.revoked = link.refused and error.is_revoked
             link.failed = True
             slow = isinstance(error, TooSlow)
             link.limit_s = min(2 * link.limit_s, CONNECT_LIMIT_S_MAX) if slow else CONNECT_LIMIT_S

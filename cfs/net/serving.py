@@ -250,6 +250,8 @@ class Serving:
         self._outbox.push(head, payload, gather=self._tasks >= GATHER_TASKS)
 
     def _reply_error(self, request_id: int, error: CfsError) -> None:
+        if error.is_revoked:  # by a handler's own call: the caller must try another server
+            error = Unavailable(str(error))
         if request_id:
             epoch = self._service.epoch()
             self._outbox.push(encode(_ERROR, error.to_wire(), request=request_id, epoch=epoch))

@@ -191,6 +191,30 @@ def test_a_revoked_serial_is_refused_at_once_and_when_it_connects(make):
     trio.run(main)
 
 
+def test_a_revoked_server_does_not_tell_its_callers_that_they_are_revoked(make):
+    """A mount would answer EACCES, instead of trying the next leader."""
+
+    async def main():
+        behind, front = World(), World()
+        with trio.fail_after(10):
+            async with running(make, behind) as (server, onward):
+
+                async def relay(_context, request, _payload):
+                    return (await onward.call(1, "meta.statfs", request, timeout_s=5))[0]
+
+                front.statfs = relay
+                async with running(make, front) as (_, pool):
+                    await pool.call(1, "meta.statfs", statfs(), timeout_s=5)
+                    (peer,) = server.peers
+                    behind.refused.add(peer.serial)
+                    for _ in ("on the open connection", "on the next one"):
+                        with pytest.raises(Unavailable, match="revoked") as caught:
+                            await pool.call(1, "meta.statfs", statfs(), timeout_s=5)
+                        assert not caught.value.is_revoked
+
+    trio.run(main)
+
+
 def test_idle_connections_of_a_revoked_serial_are_closed(make):
     async def main():
         world = World()
