@@ -6,7 +6,7 @@ from typing import Any
 
 import trio
 
-from cfs.core.root import sites, volumes
+from cfs.core.root import restore_hold, restore_review, sites, volumes
 from cfs.core.root.records import JobState
 from cfs.fs.root.access import rights as tables
 from tests.sim.copies import stopped
@@ -99,6 +99,8 @@ async def outdated_rights(rig: Rig) -> None:
         await _revert(old, images)
         await old.command("s3_key_remove", access="gone")
     await trio.sleep(SETTLE_S)
+    # Its members and API tokens are not replicated, so no failback withdraws them again.
+    assert old.cluster.root_server().jobs.active(restore_review.KIND)
     await _refused(rig, new, "run cfs failback --no-merge")
     await _refused(rig, new, "first finish cfs admin review", no_merge=True)
     await new.cfs("admin", "review", "--done")
@@ -163,6 +165,10 @@ async def former_role(rig: Rig) -> None:
         assert await _read(old, conflicts[f"/reverted{number}"]) == f"/reverted{number}"
         assert await _read(old, f"/promoted{number}") == f"/promoted{number}"
         assert not sites.follows(old.cluster.root().state)
+        assert restore_hold.is_held(old.cluster.root().state)
+        assert not restore_hold.is_held(new.cluster.root().state)
+        await old.cfs("admin", "review", "--done")
+        await old.cfs("admin", "release")
         assert await old.job("site_resolve", paths=[f"/reverted{number}"], apply=True)
         assert await _read(old, f"/reverted{number}") == f"/reverted{number}"
         await trio.sleep(SETTLE_S)

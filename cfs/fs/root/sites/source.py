@@ -159,7 +159,10 @@ class Source:
 
     def _is_ahead(self, remote: site.Site, current: SiteRecord | None) -> bool:
         """Return whether the other site's state proves an unnoticed revert of this one."""
-        if current is None or remote.role != SiteRole.FOLLOWS:
+        if current is None:
+            return False
+        is_promoted = remote.role == SiteRole.WRITES and remote.term > current.term
+        if remote.role != SiteRole.FOLLOWS and not is_promoted:
             return False
         if remote.handed and remote.term <= current.term:  # its own point, which never arrived
             return False
@@ -346,9 +349,6 @@ class Source:
             self._site_state.observed.peer = remote
             self._site_state.observed.peer_period_s = remote.period_s
             self.worker.last_error = ""
-            if remote.role == SiteRole.WRITES and remote.term > current.term:
-                await self._stop(current.term, remote)
-                return
             if self._is_ahead(remote, before):
                 await self._replica.read()  # the point may have been served during the call
                 if self._is_primary(current.term) and self._is_ahead(
@@ -356,6 +356,9 @@ class Source:
                 ):
                     with suppress(Refused):  # the secondary reports it
                         await self._go_on_hold(remote.name)
+            if remote.role == SiteRole.WRITES and remote.term > current.term:
+                await self._stop(current.term, remote)
+                return
             if remote.role == SiteRole.FOLLOWS and self._add_shards is not None:
                 # A former primary may have added shards that it never replicated.
                 with suppress(Refused):  # the secondary reports the difference
