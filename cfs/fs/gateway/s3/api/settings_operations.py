@@ -10,6 +10,7 @@ from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations
 from cfs.fs.gateway.s3.api.cors import METHODS
 from cfs.fs.gateway.s3.api.lifecycle import read_rules, rule_elements
 from cfs.fs.gateway.s3.api.members import TRANSITION_MINIMUM, VALUES
+from cfs.fs.gateway.s3.auth.lifecycle_rights import check_rules
 from cfs.fs.gateway.s3.objects.settings import (
     ENABLED,
     SUSPENDED,
@@ -121,8 +122,9 @@ class SettingsOperations:
     async def put_expiry(self, request: S3Request) -> Response:
         """Handle the S3 `PutBucketLifecycleConfiguration` request."""
         tree = parse(await self._body(request), "LifecycleConfiguration")
-        response = await self._change(request, swept_ms=0, expiry=read_rules(tree))
-        return _with_transition_minimum(response)
+        rules = read_rules(tree)
+        await check_rules(request, await self._buckets.open(request, writes=True), rules)
+        return _with_transition_minimum(await self._change(request, swept_ms=0, expiry=rules))
 
     async def remove_expiry(self, request: S3Request) -> Response:
         """Handle the S3 `DeleteBucketLifecycle` request."""

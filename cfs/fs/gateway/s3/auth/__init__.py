@@ -15,6 +15,7 @@ signed             the result of signature verification
 form_policy        signed POST policies of form uploads
 evaluation         combines the policies of a request's identity and bucket
 authorization      admits a request to a bucket and selects its credentials
+lifecycle_rights   refuses lifecycle rules that delete more than their author may
 visible_buckets    chooses the buckets that a key sees
 admitted           the result of authorization
 guests             limits on users admitted by an ACL or by public access

@@ -94,7 +94,7 @@ def of_identity(name: str, access: Namespace, intent: AccessRequest) -> set[str]
         return set()
     resource, asked = policy.resource_of(name, intent.key), sorted(intent.actions)
     allowed, refusal = set[str](), None
-    for title, text in _limits(key):
+    for title, text in limits(key):
         lacking = intent.needed - _allowed(title, text, asked, resource, intent.values)
         if lacking and refusal is None:
             refusal = f"{title} does not allow {min(lacking)} on {resource}"
@@ -133,7 +133,8 @@ def of_bucket(
     return Permission(by_user, min([verdicts[intent.main], *rest]))
 
 
-def _limits(key: s3.Key) -> Iterator[tuple[str, str]]:
+def limits(key: s3.Key) -> Iterator[tuple[str, str]]:
+    """Yield the title and text of each policy that limits a key: its own and its session's."""
     if key.policy:
         yield f"the policy of key {key.access}", key.policy
     for text in key.session.policies if isinstance(key, TemporaryKey) else ():

@@ -3,9 +3,9 @@
 Every gateway polls all buckets. A gateway that finds a bucket unswept for a day records the current
 time and sweeps it. Concurrent sweeps are harmless.
 
-A rule runs with the credentials of the user who set it, and skips anything that this user may not
-delete. An object's age counts from its arrival (`metadata.arrival_ns`), and a noncurrent version's
-age from the arrival of its successor.
+A rule runs with the credentials of the request that set it, and skips anything that they may not
+delete; policies were checked then (`auth.lifecycle_rights`). An object's age counts from its
+arrival (`metadata.arrival_ns`), and a noncurrent version's age from the arrival of its successor.
 
 Ages are judged by a time that has certainly been reached. A sweep can take hours, so before each
 deletion it checks that the bucket still has the rule, that no restore holds deletions, and that the
