@@ -499,9 +499,9 @@ class Versions:
                     with suppress(CfsError):
                         await self._restore(bucket, key)
                 raise
+        if versioning:
+            await self._hide_restored(bucket, key)
         if deleted is not None:
-            if versioning:
-                await self._hide(bucket, key, deleted.attr.ino)
             await self._relocation.unblock(bucket, key)
         return marker
 
@@ -593,6 +593,19 @@ class Versions:
         if versioning and stat.S_ISREG(file.attr.mode):
             await self._keep(bucket, key, file.attr, versioning)
         return await self._tree.remove_found(bucket, key, file)
+
+    async def _hide_restored(self, bucket: Bucket, key: bytes) -> None:
+        """Hide a version that another request restored before it could see a new delete marker.
+
+        A request that restores one later finds the marker (`_confirm`).
+        """
+        if (file := await self._tree.lookup(bucket, key)) is None:
+            return
+        kept = await self._kept(bucket, key)
+        with suppress_errno(errno.ENOENT):
+            is_older = any(entry.ino == file.attr.ino for entry in kept[1:])
+            if is_older and await self._is_marker(kept[0].ino):
+                await self._hide(bucket, key, file.attr.ino)
 
     async def _hide(self, bucket: Bucket, key: bytes, ino: int) -> None:
         """Hide an S3 object version that became current while a delete marker was being written."""

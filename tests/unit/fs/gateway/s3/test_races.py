@@ -164,6 +164,23 @@ def test_no_version_is_restored_after_a_delete_marker(s3, served, here, three, s
     assert body_of(s3, **here, VersionId=three[1]) == b"1"
 
 
+@pytest.mark.parametrize("step", ["marker", "version"])
+def test_a_deletion_hides_a_version_that_is_restored_meanwhile(s3, served, here, three, step):
+    newest = s3.delete_object(**here)["VersionId"] if step == "marker" else three[2]
+    with before(served, "store|create_file", lambda: s3.delete_object(**here, VersionId=newest)):
+        marker = s3.delete_object(**here)["VersionId"]
+    assert code_of(s3.get_object, **here) == "NoSuchKey"
+    assert ("d/k", marker, True, True) in versions_of(s3, here["Bucket"])
+    assert body_of(s3, **here, VersionId=three[1]) == b"1"
+
+
+@pytest.mark.usefixtures("three")
+def test_a_deletion_spares_a_new_version_that_finds_the_key_vacant(s3, served, here) -> None:
+    with before(served, "store|create_file", lambda: s3.put_object(**here, Body=b"new")):
+        s3.delete_object(**here)
+    assert body_of(s3, **here) == b"new"
+
+
 def test_a_late_put_preserves_a_deleted_and_restored_version(s3, served, here, three) -> None:
     def there_and_back() -> None:
         s3.delete_object(**here, VersionId=s3.delete_object(**here)["VersionId"])
