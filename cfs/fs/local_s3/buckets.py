@@ -34,7 +34,7 @@ from cfs.fs.gateway.s3.objects.settings import (
     BucketConfiguration,
     LockConfiguration,
     read_settings,
-    write_setting,
+    write_settings,
 )
 from cfs.fs.gateway.s3.objects.tree import GATEWAY, Bucket
 from cfs.fs.gateway.s3.protocol.documents import Element, document
@@ -284,8 +284,7 @@ class BucketAdmin:
     async def _set_policy(self, name: str, attr: Attr, text: str) -> None:
         if not text:  # not through S3, because the policy may deny its own removal
             bucket = Bucket(name, attr.ino, GATEWAY)
-            await write_setting(self._files, bucket, "author", None)
-            await write_setting(self._files, bucket, "policy", "")
+            await write_settings(self._files, bucket, {"author": None, "policy": ""})
             return
         if _allows(text, name) and key_of_user(attr.uid, self._access) is None:
             raise Refused(self._without_key(name, attr.uid))

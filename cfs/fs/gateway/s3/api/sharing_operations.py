@@ -10,7 +10,12 @@ from cfs.fs.gateway.s3.auth.admitted import ENFORCED, Admitted
 from cfs.fs.gateway.s3.auth.policy_checks import check_author, check_policy
 from cfs.fs.gateway.s3.auth.policy_variables import version_warnings
 from cfs.fs.gateway.s3.auth.publication import is_published
-from cfs.fs.gateway.s3.objects.settings import PublicAccessBlock, check_size, write_setting
+from cfs.fs.gateway.s3.objects.settings import (
+    PublicAccessBlock,
+    check_size,
+    write_setting,
+    write_settings,
+)
 from cfs.fs.gateway.s3.protocol.documents import parse
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.request import S3Request, xml
@@ -66,10 +71,9 @@ class SharingOperations:
                 "AccessDenied",
                 f"the public access block of bucket {bucket.name} forbids a public policy",
             )
-        # Between these two steps the old policy has no author, and so grants less, never more.
+        # Between the two writes the old policy has no author, and so grants less, never more.
         author = policy.signed(text, bucket.principal.uid, for_owner=bucket.delegated)
-        await write_setting(self._files, bucket, "author", author)
-        await write_setting(self._files, bucket, "policy", text)
+        await write_settings(self._files, bucket, {"author": author, "policy": text})
         for warning in version_warnings(text):  # S3's reply has no place for one
             LOG.warning("policy_variables_ignored", bucket=bucket.name, advice=warning)
         return Response(status=204)
@@ -77,8 +81,7 @@ class SharingOperations:
     async def remove_policy(self, request: S3Request) -> Response:
         """Handle the S3 `DeleteBucketPolicy` request."""
         bucket = await self._buckets.open(request, writes=True)
-        await write_setting(self._files, bucket, "author", None)
-        await write_setting(self._files, bucket, "policy", "")
+        await write_settings(self._files, bucket, {"author": None, "policy": ""})
         return Response(status=204)
 
     # --- public access block

@@ -46,7 +46,7 @@ from cfs.fs.gateway.s3.objects.settings import (
     ExpiryRule,
     check_size,
     read_settings,
-    write_setting,
+    write_settings,
 )
 from cfs.fs.gateway.s3.objects.tree import GATEWAY, Principal, busy
 from cfs.fs.gateway.s3.protocol.documents import Tree, parse
@@ -229,8 +229,7 @@ class BucketImport:
         await self._files.setxattr(bucket.ino, CREATED, b"%d" % created_ms)
 
     async def _write(self, bucket: Admitted, settings: Mapping[str, Any]) -> None:
-        for name, value in settings.items():
-            await write_setting(self._files, bucket, name, value)
+        await write_settings(self._files, bucket, settings)
 
     async def _document(self, name: str, subresource: str) -> bytes:
         return await self._copier.ask(self._source.setting, name, subresource)

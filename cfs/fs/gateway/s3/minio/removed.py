@@ -16,7 +16,7 @@ from cfs.fs.gateway.s3.minio.buckets import MARK, closed, opened
 from cfs.fs.gateway.s3.minio.identities import Deployment
 from cfs.fs.gateway.s3.minio.objects import Copier
 from cfs.fs.gateway.s3.objects.buckets import Buckets, Listed
-from cfs.fs.gateway.s3.objects.settings import write_setting
+from cfs.fs.gateway.s3.objects.settings import write_settings
 from cfs.fs.gateway.s3.objects.tree import GATEWAY
 
 
@@ -63,8 +63,8 @@ class RemovedBuckets:
             or not await self._copier.ask(self._source.is_removed, listed.name)
         ):
             return None
-        for name, value in closed(listed.name, self._deployment, self._copier).items():
-            await write_setting(self._files, bucket, name, value)
+        settings = closed(listed.name, self._deployment, self._copier)
+        await write_settings(self._files, bucket, settings)
         return bucket
 
     async def _remove_directory(self, bucket: Admitted) -> None:

@@ -9,6 +9,7 @@ failback follow the rules of `cfs.fs.client.bucket_settings`.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
@@ -190,6 +191,17 @@ async def change_setting(files: Files, bucket: Bucket, name: str, value: Any) ->
         if name == "versioning" and value != ENABLED and settings.lock is not None:
             raise S3Error("InvalidBucketState", "a bucket with Object Lock must keep versioning")
         await write_setting(files, bucket, name, value)
+
+
+async def write_settings(files: Files, bucket: Bucket, values: Mapping[str, Any]) -> None:
+    """Set several settings in order; another such call cannot mix its values with these.
+
+    A policy and its `author` must be set this way, because the record names one policy.
+    """
+    await check_owner(files, bucket)
+    async with locked(files, bucket.ino):
+        for name, value in values.items():
+            await write_setting(files, bucket, name, value)
 
 
 async def write_setting(files: Files, bucket: Bucket, name: str, value: Any) -> None:

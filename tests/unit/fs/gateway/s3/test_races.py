@@ -16,11 +16,13 @@ import trio
 
 from cfs.core import levels
 from cfs.core.errors import FsError
+from cfs.fs.gateway.s3.auth.policy import author_of
 from cfs.fs.gateway.s3.objects import order
-from cfs.fs.gateway.s3.objects.settings import DAY_MS
+from cfs.fs.gateway.s3.objects.settings import DAY_MS, read_settings
 from cfs.net.keyed_locks import KeyedLocks
 from tests.unit.fs.gateway.s3.mounted import Mount
 from tests.unit.fs.gateway.s3.served import BOTH_LAYOUTS, Served
+from tests.unit.fs.gateway.s3.temporary import allow, policy_of
 from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
 from tests.unit.fs.gateway.s3.test_settings import next_millisecond, sweep
 from tests.unit.fs.gateway.s3.test_versions import set_versioning, versions_of
@@ -346,6 +348,24 @@ def test_a_rule_brings_back_no_file_that_a_program_removed(s3, served, here) -> 
     Mount(served, here["Bucket"]).remove(here["Key"])
     sweep(served, next_millisecond(), days=2)
     assert (keys_of(s3, here["Bucket"]), len(versions_of(s3, here["Bucket"]))) == ([], 1)
+
+
+@pytest.mark.parametrize("kinds", ["put put", "put delete", "delete put"])
+def test_concurrent_changes_leave_a_policy_with_its_author(s3, served, bucket, kinds) -> None:
+    def change(kind: str, name: str) -> None:
+        statement = allow("s3:GetObject", f"{bucket}/{name}", Principal="*")
+        if kind == "put":
+            s3.put_bucket_policy(Bucket=bucket, Policy=policy_of(statement))
+        else:
+            s3.delete_bucket_policy(Bucket=bucket)
+
+    first, second = kinds.split()
+    change("put", "old")
+    with meanwhile(served, "sync_names", lambda: change(second, "second")):
+        change(first, "first")
+    ino = served.do(served.files.walk, f"/{bucket}").ino
+    settings = served.do(read_settings, served.files, ino)
+    assert ("/second" in settings.policy, author_of(settings) is not None) == (second == "put",) * 2
 
 
 def test_concurrent_deletes_of_all_but_the_first_version(s3, bucket) -> None:
