@@ -6,6 +6,7 @@ Programs cannot hold such a lock against a gateway: Linux keeps a directory's lo
 from __future__ import annotations
 
 import itertools
+import zlib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -21,13 +22,22 @@ _OWNERS = itertools.count(1)
 
 @asynccontextmanager
 async def locked(
-    files: Files, directory: int, kind: int = LockKind.WRITE, *, wait: bool = True
+    files: Files,
+    directory: int,
+    kind: int = LockKind.WRITE,
+    *,
+    wait: bool = True,
+    key: bytes | None = None,
 ) -> AsyncIterator[None]:
-    """Hold a lock on a directory. Raises ENOENT, and EAGAIN without `wait`."""
-    lock = partial(files.setlk, directory, next(_OWNERS), 0, 0)
+    """Hold a lock on a directory. Raises ENOENT, and EAGAIN without `wait`.
+
+    With `key`, it locks one byte chosen by that key, and does not conflict with a lock without one.
+    """
+    at = zlib.crc32(key or b"")
+    lock = partial(files.setlk, directory, next(_OWNERS), at, at, flock=key is None)
     try:
-        await lock(kind, 0, wait=wait, flock=True)
+        await lock(kind, 0, wait=wait)
         yield
     finally:
         with trio.CancelScope(shield=True), suppress(CfsError):
-            await lock(LockKind.NONE, 0, wait=False, flock=True)
+            await lock(LockKind.NONE, 0, wait=False)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import stat
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import NamedTuple
 
@@ -62,6 +63,8 @@ class Location(NamedTuple):
     """The bucket's settings at the time of storing, which may be hours after the admission."""
     discards: bool = False
     """Whether `keep` may delete a version."""
+    lock: Callable[[], AbstractAsyncContextManager[None]] | None = None
+    """A lock that the request must hold from the lookup of the replaced file until it is done."""
 
 
 class Destination(NamedTuple):

@@ -20,6 +20,9 @@ retries if another request has moved or removed it. A link here is removed only 
 deleted, because a request that is about to replace the object relies on it. A version that becomes
 current again therefore has both links. Whatever a quota may refuse is created before any removal.
 
+While versioning is suspended, the requests that change a key take turns (`_turn`): its one `null`
+version is either the object or a marker, and no single operation replaces one with the other.
+
 A user may delete a version if that user could remove it from the key's directory. Reading another
 user's version also needs read permission on the newest one, so that `chmod` protects a file's
 history too. Changing or removing a file through a mount creates no version.
@@ -29,8 +32,8 @@ from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import AsyncExitStack, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -75,6 +78,7 @@ from cfs.fs.gateway.s3.objects.tree import (
 from cfs.fs.gateway.s3.objects.unfinished import Unfinished
 from cfs.fs.gateway.s3.objects.writing import Writer
 from cfs.fs.gateway.s3.protocol.errors import S3Error
+from cfs.net.keyed_locks import KeyedLocks
 from cfs.net.ports import Entropy, WallClock
 
 NULL = "null"
@@ -126,6 +130,10 @@ class _Replaced(Exception):
     """Raised to retry a deletion whose object was replaced or removed concurrently."""
 
 
+class _NeedsTurn(Exception):
+    """Raised to start a deletion again, in its turn, if versioning is suspended."""
+
+
 def is_taken(kept: Iterable[VersionEntry], ino: int, metadata: ObjectMetadata) -> bool:
     """Return whether the id of a key's current file belongs to one of its noncurrent versions."""
     claimed = metadata.id or NULL
@@ -149,6 +157,13 @@ class Versions:
         self._entropy = entropy
         self._unfinished = Unfinished(tree.files, entropy)
         self._relocation = Relocation(tree)
+        self._turns = KeyedLocks()
+
+    @asynccontextmanager
+    async def _turn(self, bucket: Bucket, key: bytes) -> AsyncIterator[None]:
+        """Exclude the other requests for a key; only one per gateway waits at the shard."""
+        async with self._turns.hold((bucket.ino, key)), locked(self._files, bucket.ino, key=key):
+            yield
 
     def _new_id(self, time_ns: int) -> str:
         return newest_first(time_ns) + self._entropy.random_bytes(4).hex()
@@ -265,6 +280,7 @@ class Versions:
                 keep=partial(keep, versioning) if versioning else None,
                 settings=settings,
                 discards=versioning == SUSPENDED,
+                lock=partial(self._turn, bucket, key) if versioning == SUSPENDED else None,
             )
 
         return Destination(find, near, partial(self._tree.clean_up, bucket, key), decide)
@@ -479,6 +495,14 @@ class Versions:
 
     async def remove(self, bucket: Bucket, key: bytes, condition: Condition | None = None) -> str:
         """Delete an object; in a versioned bucket, return the id of the new delete marker."""
+        with suppress(_NeedsTurn):
+            return await self._remove(bucket, key, condition, has_turn=False)
+        async with self._turn(bucket, key):
+            return await self._remove(bucket, key, condition, has_turn=True)
+
+    async def _remove(
+        self, bucket: Bucket, key: bytes, condition: Condition | None, *, has_turn: bool
+    ) -> str:
         began_ns = self.clock.time_ns()  # before that of a version which finds the key vacant
         marker = ""
 
@@ -490,7 +514,9 @@ class Versions:
                 marker = await self._mark(bucket, key, versioning, began_ns, file)
             return bool(marker)
 
-        deleted, versioning = await self._displace(bucket, key, condition, unlink)
+        deleted, versioning = await self._displace(
+            bucket, key, condition, unlink, has_turn=has_turn
+        )
         if versioning and not marker:
             try:
                 marker = await self._mark(bucket, key, versioning, began_ns)
@@ -563,16 +589,20 @@ class Versions:
         condition: Condition | None,
         unlink: Callable[[ObjectFile, str], Awaitable[bool]],
         forced: str = "",
+        *,
+        has_turn: bool = False,
     ) -> tuple[ObjectFile | None, str]:
         """Check the current object and pass it to `unlink`, until that finds it still in place.
 
-        Also returns the versioning that applied: `forced`, or else the bucket's.
+        Also returns the versioning that applied: `forced`, or else the bucket's. Raises _NeedsTurn.
         """
         for _ in range(TRIES):
             file = await self._tree.lookup(bucket, key)
             versioning = forced or await self._versioning(bucket)  # not older than the file
             if versioning and not forced:
                 await self._tree.check_writable(bucket, key)
+            if versioning == SUSPENDED and not has_turn:
+                raise _NeedsTurn
             if file is None:
                 await self._tree.clean_up(bucket, key, deleted=True)  # see `leftovers`
                 return None, versioning
@@ -624,6 +654,8 @@ class Versions:
         await self._tree.check_writable(bucket, key)
         marker = False
         async with AsyncExitStack() as held:
+            if await self._versioning(bucket) == SUSPENDED:
+                await held.enter_async_context(self._turn(bucket, key))
             with suppress_errno(errno.ENOENT):
                 if (file := await self._lookup(bucket, key, version)) is not None:
                     await self._hold_off_expiry(held, bucket, key, file)

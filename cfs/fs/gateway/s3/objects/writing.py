@@ -18,7 +18,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from typing import NamedTuple
 
 import trio
@@ -159,21 +159,38 @@ class Writer:
     ) -> Stored:
         """Store an S3 object at its destination, retrying if that changes concurrently."""
         async with _cleanup_on_failure(destination):
-            for attempt in range(TRIES):
-                location = await destination.find()
-                with suppress(_Moved):
-                    # Requests for one key take turns, or all but one would have to start again.
-                    async with self._names.hold((location.parent, location.name)):
-                        existing = await self._check(location, conditions)
-                        if existing is None and location.occupied:
-                            continue
-                        location = await _decided(destination, location, existing)
-                        replaces = _replaces(location, existing, conditions, attempt)
-                        stored = await store(location, existing, replaces)
-                    if destination.finish is not None:
-                        await destination.finish(stored.attr, location.settings)
-                    return stored
-            raise busy()
+            try:
+                return await self._try_storing(destination, conditions, store, is_locked=False)
+            except _NeedsLock as needed:
+                lock = needed.lock
+            async with lock():
+                return await self._try_storing(destination, conditions, store, is_locked=True)
+
+    async def _try_storing(
+        self,
+        destination: Destination,
+        conditions: Mapping[str, str],
+        store: Callable[[Location, Attr | None, int], Awaitable[Stored]],
+        *,
+        is_locked: bool,
+    ) -> Stored:
+        for attempt in range(TRIES):
+            location = await destination.find()
+            with suppress(_Moved):
+                # Requests for one key take turns, or all but one would have to start again.
+                async with self._names.hold((location.parent, location.name)):
+                    existing = await self._check(location, conditions)
+                    if existing is None and location.occupied:
+                        continue
+                    location = await _decided(destination, location, existing)
+                    if location.lock is not None and not is_locked:
+                        raise _NeedsLock(location.lock)
+                    replaces = _replaces(location, existing, conditions, attempt)
+                    stored = await store(location, existing, replaces)
+                if destination.finish is not None:
+                    await destination.finish(stored.attr, location.settings)
+                return stored
+        raise busy()
 
     async def _one_operation(
         self,
@@ -516,6 +533,13 @@ def summed(metadata: ObjectMetadata, payload: Payload) -> ObjectMetadata:
 
 class _Moved(Exception):
     """Raised to retry a write whose destination changed concurrently."""
+
+
+class _NeedsLock(Exception):
+    """Raised to start a write again under the lock of its location."""
+
+    def __init__(self, lock: Callable[[], AbstractAsyncContextManager[None]]) -> None:
+        self.lock = lock
 
 
 class _NeedsCopy(Exception):

@@ -54,6 +54,7 @@ def before(served: Served, operation: str, other: Callable[[], object]) -> Itera
     async def late(*arguments: Any, **more: Any) -> Any:
         if others:
             objects.tree._making, objects._writer._names = KeyedLocks(), KeyedLocks()
+            objects.versions._turns = KeyedLocks()
             await trio.to_thread.run_sync(others.pop())
         return await plain(*arguments, **more)
 
@@ -366,6 +367,51 @@ def test_concurrent_changes_leave_a_policy_with_its_author(s3, served, bucket, k
     ino = served.do(served.files.walk, f"/{bucket}").ino
     settings = served.do(read_settings, served.files, ino)
     assert ("/second" in settings.policy, author_of(settings) is not None) == (second == "put",) * 2
+
+
+@pytest.mark.parametrize("kinds", ["delete delete", "delete put", "put delete", "put put"])
+@pytest.mark.parametrize("step", ["create_file", "rename"])
+@pytest.mark.parametrize("key", ["d/k", "d//k"])
+def test_suspended_versioning_keeps_one_null_version(s3, served, bucket, key, step, kinds) -> None:
+    here = {"Bucket": bucket, "Key": key}
+    set_versioning(s3, bucket)
+    kept = s3.put_object(**here)["VersionId"]
+    set_versioning(s3, bucket, "Suspended")
+    s3.delete_object(**here)
+    first, second = (getattr(s3, f"{kind}_object") for kind in kinds.split())
+    with meanwhile(served, step, lambda: second(**here)):
+        first(**here)
+    is_deleted = not keys_of(s3, bucket)
+    expected = [(key, kept, False, False), (key, "null", True, is_deleted)]
+    assert sorted(versions_of(s3, bucket)) == expected
+    assert ("delete" if is_deleted else "put") in kinds
+
+
+def test_a_suspended_deletion_removes_a_null_version_that_is_restored(s3, served, here) -> None:
+    s3.put_object(**here)
+    set_versioning(s3, here["Bucket"])
+    marker = s3.delete_object(**here)["VersionId"]
+    set_versioning(s3, here["Bucket"], "Suspended")
+    with meanwhile(served, "create_file", lambda: s3.delete_object(**here, VersionId=marker)):
+        s3.delete_object(**here)
+    assert versions_of(s3, here["Bucket"]) == [("d/k", "null", True, True)]
+
+
+def test_suspended_versioning_lets_other_keys_proceed(s3, served, here) -> None:
+    set_versioning(s3, here["Bucket"], "Suspended")
+    with before(served, "rename", lambda: s3.put_object(Bucket=here["Bucket"], Key="d/other")):
+        s3.put_object(**here)
+    assert keys_of(s3, here["Bucket"]) == ["d/k", "d/other"]
+
+
+@pytest.mark.parametrize("is_versioned", [False, True])
+def test_other_buckets_need_no_lock_to_put_or_delete(s3, served, here, is_versioned) -> None:
+    if is_versioned:
+        set_versioning(s3, here["Bucket"])
+    with mock.patch.object(owner_of(served, "setlk"), "setlk") as setlk:
+        s3.put_object(**here)
+        s3.delete_object(**here)
+    setlk.assert_not_called()
 
 
 def test_concurrent_deletes_of_all_but_the_first_version(s3, bucket) -> None:
