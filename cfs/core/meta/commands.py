@@ -351,13 +351,12 @@ class GrantCredit(msgspec.Struct, frozen=True, array_like=True, kw_only=True, ta
 
 
 class EarlyLoss(msgspec.Struct, frozen=True, array_like=True):
-    """An inode whose WRITE lease was revoked, with its version and `Inode.charged` at that time."""
+    """An inode whose WRITE lease was revoked, with its version at that time."""
 
     LEVEL: ClassVar[int] = levels.RETURNING_CLIENTS
 
     ino: int
     version: int
-    charged: int
 
 
 class RecordEarlyLosses(

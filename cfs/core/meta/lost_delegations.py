@@ -156,11 +156,6 @@ def check_unused(kv: Reader, ino: int) -> None:
         raise FsError(errno.ENOTEMPTY, f"directory {ino} may have entries that are not stored")
 
 
-def is_awaited(kv: Reader, ino: int, file: Inode) -> bool:
-    """Return whether a session that may use quota credit can still store its writes to a file."""
-    return any(session.first_loss for session in _losers(kv, _valid(kv, ino, file)))
-
-
 def _losers(kv: Reader, histories: Iterable[History]) -> Iterator[Session]:
     """Yield the open sessions of histories, except those that acknowledge no unstored change."""
     for history in histories:

@@ -38,7 +38,7 @@ from cfs.core.api.quota import GROUP, NAMES, TREE, UNLIMITED, USER, VOLUME, Doma
 from cfs.core.errors import FsError
 from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import keys, volumes
-from cfs.core.meta.records import INODE, USAGE, Inode, Usage
+from cfs.core.meta.records import INODE, USAGE, Credit, Inode, Usage
 
 if TYPE_CHECKING:
     from cfs.core.meta.draft import Draft
@@ -155,7 +155,17 @@ def shrink_caps(current: Usage) -> Usage:
         taken = current.inodes + current.promised
         cap, share = _lowered(current.cap_inodes, current.share_inodes, taken)
         current = replace(current, cap_inodes=cap, share_inodes=share)
-    return current
+    return current if current.credit is None else _restore_credit(current, current.credit)
+
+
+def _restore_credit(current: Usage, used: Credit) -> Usage:
+    """Forget the excess of bytes or of inodes if that usage is within the shard's share again."""
+    bytes_left, inodes_left = remaining(current)
+    if used.bytes and bytes_left >= 0 > current.share_bytes:
+        used = replace(used, bytes=0)
+    if used.inodes and inodes_left >= 0 > current.share_inodes:
+        used = replace(used, inodes=0)
+    return current if used is current.credit else replace(current, credit=used)
 
 
 def _lowered(cap: int, share: int, taken: int) -> tuple[int, int]:
@@ -234,13 +244,6 @@ def _add(sums: Sums, owners: Owners, inode: Inode, sign: int) -> list[int]:
     if inode.mode & _KIND != _DIRECTORY:
         delta[3] += sign * (size + held)
     return delta
-
-
-def reserved(inode: Inode) -> dict[Domain, int]:
-    """Return the bytes that a file has reserved beyond its size, by domain."""
-    sums: Sums = {}
-    _add_usage(sums, inode, 1)
-    return {domain: delta[1] for domain, delta in spread(sums).items() if delta[1]}
 
 
 def count_all(inodes: Iterable[Inode]) -> dict[Domain, tuple[int, int]]:

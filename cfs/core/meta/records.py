@@ -402,12 +402,12 @@ class IndexState(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Credit(msgspec.Struct, frozen=True, array_like=True):
-    """The amounts by which returning clients may still exceed a domain's caps; see `credit`."""
+    """The amounts by which returning clients have exceeded a domain's caps; see `credit`."""
 
-    revoked: int = 0
-    """The bytes of revoked reservations."""
     version: int = 0
-    """The `State.limits` of the first limit. The rest is for sessions with earlier losses."""
+    """The `State.limits` of the first limit, if a session had lost a lease by then."""
+    early_bytes: int = 0
+    """The excess of the sessions that had."""
     bytes: int = 0
     inodes: int = 0
 

@@ -28,7 +28,6 @@ from cfs.core.api.meta import (
     Commit,
     OpResult,
     ReserveInos,
-    SetAttr,
 )
 from cfs.core.errors import (
     CfsError,
@@ -41,7 +40,6 @@ from cfs.core.errors import (
 from cfs.core.kv import Reader
 from cfs.core.levels import Newer
 from cfs.core.meta import (
-    credit,
     file_locks,
     keys,
     last_writer,
@@ -205,16 +203,11 @@ def grant_credit(draft: Draft, command: GrantCredit) -> Done:
     if session is None or session.no_grace:
         return Done()
     held = leases.held_by(draft, owner) if inos is None else dict.fromkeys(inos)
-    lost = [
-        ino
+    if not session.first_loss and any(
+        leases.holder(draft, ino) == owner and not leases.is_suspended(draft, owner, ino)
         for ino in held
-        if leases.holder(draft, ino) == owner and not leases.is_suspended(draft, owner, ino)
-    ]
-    if lost and not session.first_loss:
+    ):
         _store(draft, owner, replace(session, first_loss=draft.state.limits + 1))
-    for ino in lost if draft.state.limits else ():
-        if (inode := draft.find(ino)) is not None:
-            credit.add_reservation(draft, inode)
     return Done()
 
 
@@ -227,10 +220,8 @@ def record_early_losses(draft: Draft, command: RecordEarlyLosses) -> Done:
     if not session.first_loss:
         _store(draft, owner, replace(session, first_loss=draft.state.limits + 1))
     for loss in command.losses:
-        if (inode := draft.find(loss.ino)) is not None:
-            credit.add_reservation(draft, replace(inode, charged=loss.charged))
-            if inode.version == loss.version:
-                lost_delegations.restart(draft, owner, loss.ino, inode, is_exact=True)
+        if (inode := draft.find(loss.ino)) is not None and inode.version == loss.version:
+            lost_delegations.restart(draft, owner, loss.ino, inode, is_exact=True)
     return Done()
 
 
@@ -351,11 +342,7 @@ def _apply(draft: Draft, session: int, seq: int, op: ClientOp) -> OpResult:
             watching.observe(draft, session, op, result.attrs)
         draft.put(key, ANSWER.encode(result, since))
         draft.usage_changes.enforced = True
-        if type(op) is SetAttr and draft.state.limits and (before := draft.before(op.ino)):
-            draft.commit()
-            credit.follow_owner(draft, op.ino, before)
-        else:
-            draft.commit()
+        draft.commit()
     except (Retryable, Corrupt, Newer):
         raise
     except CfsError as error:

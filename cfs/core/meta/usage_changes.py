@@ -23,6 +23,12 @@ USAGE_BYTES_MAX = 1 << 62
 """The most bytes that any quota domain can have in one shard, a quarter of what a record holds."""
 _CHECKED_BYTES = 1 << 28
 """Smaller steps need no check, because it would take 2^35 of them to use up the rest."""
+CREDIT_BYTES = 256 << 20
+"""The excess that `credit` allows, which is four times a client's dirty data."""
+EARLY_CREDIT_BYTES = 1 << 40
+"""The bound for losses before the first limit. It counts file sizes, and so holes too."""
+CREDIT_INODES = 8192
+"""Four times the operations that a client queues."""
 
 
 class UsageChanges:
@@ -44,10 +50,10 @@ class UsageChanges:
         uses = quota.count(draft, changed)
         if self.enforced and draft.state.limits and (uses or self._promised):
             for domain, size, inodes in quota.excesses(self.usage, uses, self._promised):
-                left = _spend(self.usage(domain).credit, self.first_loss, size, inodes)
-                if left is None:
+                used = _spend(self.usage(domain), self.first_loss, size, inodes)
+                if used is None:
                     raise quota.exceeded(domain, "bytes" if size else "inodes")
-                self._credits[domain] = left
+                self._credits[domain] = used
         if uses and self.enforced and draft.state.unrecorded:  # so the shard is at level 7
             self._check_range(uses)
         return uses
@@ -72,8 +78,8 @@ class UsageChanges:
                     total[at] += number
         self.enforced, self.first_loss = False, 0
         while self._credits:
-            domain, left = self._credits.popitem()
-            self.set_usage(domain, replace(self.usage(domain), credit=left))
+            domain, used = self._credits.popitem()
+            self.set_usage(domain, replace(self.usage(domain), credit=used))
         if self._promised:
             for domain, inodes in self._promised.items():
                 usage = self.usage(domain)
@@ -125,16 +131,15 @@ class UsageChanges:
                 self._usages[domain] = quota.added(self.usage(domain), delta)
 
 
-def _spend(credit: Credit | None, first_loss: int, size: int, inodes: int) -> Credit | None:
-    """Return the credit that remains after a session's excess, or None if it is too small."""
-    if credit is None or not first_loss:
-        return None
-    revoked = min(size, credit.revoked)
-    size -= revoked
-    if (size or inodes) and first_loss > credit.version:
-        return None
-    if size > credit.bytes or inodes > credit.inodes:
-        return None
-    return Credit(
-        credit.revoked - revoked, credit.version, credit.bytes - size, credit.inodes - inodes
+def _spend(usage: Usage, first_loss: int, size: int, inodes: int) -> Credit | None:
+    """Return a domain's used credit after a session's excess, or None if that is not allowed."""
+    used = usage.credit or Credit()
+    early = min(size, EARLY_CREDIT_BYTES - used.early_bytes) if first_loss <= used.version else 0
+    after = Credit(
+        used.version, used.early_bytes + early, used.bytes + size - early, used.inodes + inodes
+    )
+    return (
+        after
+        if first_loss and after.bytes <= CREDIT_BYTES and after.inodes <= CREDIT_INODES
+        else None
     )

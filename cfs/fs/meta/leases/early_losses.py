@@ -42,35 +42,34 @@ class EarlyLosses:
 
     async def propose(self, *batch: commands.Command) -> _Proposal:
         """Replicate commands as one entry; return its index and their results."""
-        session, charged = self._unprotected(batch)
+        session, inos = self._unprotected(batch)
         index, results = await (self._record(batch) if self.is_due else self._propose(*batch))
-        for ino, size in charged.items():  # no other entry can have changed them yet
+        for ino in inos:  # no other entry can have changed them yet
             if (inode := read.inode(self._group.state, ino)) is not None:
                 self._losses.pop((session, ino), None)
-                self._losses[session, ino] = commands.EarlyLoss(ino, inode.version, size)
+                self._losses[session, ino] = commands.EarlyLoss(ino, inode.version)
         if (excess := len(self._losses) - LOSSES_MAX) > 0:
             self._losses = dict(islice(self._losses.items(), excess, None))
         return index, results
 
-    def _unprotected(self, batch: Sequence[commands.Command]) -> tuple[int, dict[int, int]]:
-        """Return the session that loses leases without credit, and each inode's reservation."""
+    def _unprotected(self, batch: Sequence[commands.Command]) -> tuple[int, list[int]]:
+        """Return the session that loses leases without credit, and their inodes."""
         if not batch or type(batch[0]) is commands.GrantCredit:
-            return 0, {}
+            return 0, []
         match command := batch[-1]:
             case commands.RevokeLeases():
                 inos = command.inos
             case commands.RevokeLocks():
                 inos = (command.ino,)
             case _:
-                return 0, {}
+                return 0, []
         state, session = self._group.state, command.session
-        return session, {
-            ino: inode.charged
+        return session, [
+            ino
             for ino in inos
             if read.write_lease(state, ino) == session
             and not read.is_suspended(state, session, ino)
-            and (inode := read.inode(state, ino)) is not None
-        }
+        ]
 
     async def _record(self, batch: Sequence[commands.Command]) -> _Proposal:
         losses, self._losses = self._losses, {}

@@ -1,4 +1,4 @@
-"""A returning client exceeds a quota only by what the shard's own records allow."""
+"""A returning client may exceed any quota, but only by a bounded amount."""
 
 import errno
 
@@ -8,7 +8,7 @@ from cfs.core.api.meta import Acquire, Commit, Create, Link, Rename, SetAttr, Su
 from cfs.core.api.quota import GROUP, TREE, UNLIMITED, USER, Charge, Domain
 from cfs.core.errors import from_wire
 from cfs.core.ids import ROOT_INO
-from cfs.core.meta import credit, quota, read
+from cfs.core.meta import quota, read, usage_changes
 from cfs.core.meta.commands import (
     ClientOps,
     ExpireSession,
@@ -20,6 +20,7 @@ from cfs.core.meta.commands import (
     SetCaps,
 )
 from cfs.core.meta.quota_commands import Cap
+from cfs.core.meta.usage_changes import CREDIT_BYTES, EARLY_CREDIT_BYTES
 from tests.model.shard_world import DIR, REG, SESSION, World, check
 
 ALICE = Domain(USER, 1000)
@@ -80,14 +81,35 @@ def filled_after_a_revocation():
     return shard, ino
 
 
-def test_a_revoked_reservation_can_be_stored_once():
+def test_the_credit_is_restored_only_within_the_limit():
     shard, ino = filled_after_a_revocation()
-    assert not shard.writes(ino, 401)
-    assert shard.writes(ino, 100)
-    assert shard.writes(ino, 400)
-    assert not shard.writes(ino, 401)
-    assert not shard.writes(shard.make(), 1)
-    assert quota.usage(shard.kvs[0], ALICE).bytes == 1400
+    for _ in range(2):
+        assert not shard.writes(ino, CREDIT_BYTES + 1)
+        assert shard.writes(ino, 100)
+        assert shard.writes(ino, CREDIT_BYTES)
+        shard.revoke(ino)
+        assert not shard.writes(shard.make(), 1)
+        shard.op(SetAttr(ino=ino, size=0))
+
+
+def test_a_cap_that_follows_the_usage_restores_no_credit():
+    shard, ino = filled_after_a_revocation()
+    assert shard.writes(ino, CREDIT_BYTES)
+    shard.limit(999)
+    later = shard.make()
+    assert not shard.writes(later, 1)
+
+
+def test_a_lowered_limit_takes_all_revoked_reservations():
+    shard = Shard()
+    shard.limit(10_000)
+    inos = [shard.make() for _ in range(6)]
+    for ino in inos:
+        shard.op(Charge(ino=ino, size=400))
+    shard.limit(10)
+    for ino in inos:
+        shard.revoke(ino)
+    assert all(shard.writes(ino, 400) for ino in inos)
 
 
 def test_the_credit_serves_no_new_change_and_no_other_session():
@@ -100,7 +122,7 @@ def test_the_credit_serves_no_new_change_and_no_other_session():
     assert shard.errno_of(SetAttr(ino=ino, size=400)) is None
 
 
-@pytest.mark.parametrize("cap", [1000, 4 * credit.BYTES_MAX])
+@pytest.mark.parametrize("cap", [1000, 4 * CREDIT_BYTES])
 def test_repeated_silences_do_not_add_up_beyond_the_bound(cap):
     shard = Shard()
     shard.limit(cap)
@@ -108,7 +130,7 @@ def test_repeated_silences_do_not_add_up_beyond_the_bound(cap):
     for ino in inos:
         shard.op(Charge(ino=ino, size=cap))
         shard.revoke(ino)
-    most = cap + min(cap, credit.BYTES_MAX)
+    most = cap + CREDIT_BYTES
     assert not shard.writes(inos[0], most + 1)
     assert shard.writes(inos[0], most)
     shard.revoke(inos[0])
@@ -116,19 +138,19 @@ def test_repeated_silences_do_not_add_up_beyond_the_bound(cap):
 
 
 def test_a_first_limit_leaves_bounded_room_for_an_earlier_loss(monkeypatch):
-    monkeypatch.setattr(credit, "INODES_MAX", 2)
+    monkeypatch.setattr(usage_changes, "CREDIT_INODES", 2)
     shard = Shard()
     early, late = shard.make(), shard.make(OTHER)
     shard.revoke(early)
     shard.limit(0, 0)
     shard.revoke(late, OTHER)
-    assert not shard.writes(late, 1, OTHER)
-    assert shard.errno_of(shard.new(), OTHER) == errno.EDQUOT
     assert shard.errno_of(shard.new(), chained=False) == errno.EDQUOT
     assert [shard.errno_of(shard.new()) for _ in range(3)] == [None, None, errno.EDQUOT]
-    assert shard.writes(early, credit.BYTES_MAX)
+    assert not shard.writes(late, CREDIT_BYTES + 1, OTHER)
+    assert shard.writes(early, EARLY_CREDIT_BYTES)
+    assert shard.writes(late, CREDIT_BYTES, OTHER)
     shard.limit(1, 1)
-    assert not shard.writes(early, credit.BYTES_MAX + 1)
+    assert not shard.writes(early, EARLY_CREDIT_BYTES + 1)
     shard.limit(UNLIMITED)
     assert quota.usage(shard.kvs[0], ALICE).credit is None
 
@@ -145,7 +167,8 @@ def test_only_a_client_that_may_have_accepted_changes_gets_credit(case):
     shard.apply(0, GrantCredit(session=session, inos=inos), ExpireSession(session=session))
     shard.limit(0, freezes=case != "unused")
     shard.one(0, OpenSession(session=session))
-    assert shard.writes(ino, 1, session) == (case == "expired")
+    assert shard.writes(ino, 1, session) == (case in {"expired", "unused"})
+    assert shard.writes(ino, CREDIT_BYTES + 1, session) == (case == "expired")
 
 
 @pytest.mark.parametrize("case", ["older loss", "marking", "later loss", "no loss", "not queued"])
@@ -176,22 +199,31 @@ def test_only_a_queued_name_of_a_file_crosses_the_boundary_of_a_later_tree(case)
     assert shard.errno_of(directory) == errno.EXDEV
 
 
-@pytest.mark.parametrize("reserved", [0, 400])
-def test_a_new_group_gets_only_the_credit_of_a_lost_file(reserved):
-    shard, group = Shard(), Domain(GROUP, 2)
-    shard.limit(0, domain=group)
-    if reserved:
-        shard.limit(1000)
-    lost, later, other = shard.make(), shard.make(), shard.make(OTHER)
-    shard.op(Charge(ino=lost, size=reserved))
-    shard.revoke(lost)
-    shard.revoke(later)
+@pytest.mark.parametrize("change", ["rename", "truncate"])
+def test_a_large_file_under_a_first_limit_leaves_room_for_later_changes(change):
+    shard = Shard()
+    tree, large = shard.make(mode=DIR), shard.make()
+    small = shard.make(parent=tree)
+    shard.op(SetAttr(ino=large, size=100 << 30))
+    shard.revoke(tree)
+    shard.one(0, MarkTree(ino=tree, project=tree, was=0))
+    shard.limit(1000, domain=Domain(TREE, tree))
+    rename = Rename(parent=ROOT_INO, name=b"2", new_parent=tree, new_name=b"in")
+    truncate = SetAttr(ino=shard.make(parent=tree), size=100 << 30)
+    assert shard.errno_of(rename if change == "rename" else truncate) is None
+    assert shard.writes(small, 400)
+
+
+def test_writes_follow_their_file_to_a_group_that_is_above_its_cap():
+    shard = Shard()
+    shard.limit(0, domain=Domain(GROUP, 2))
+    first, second, other = shard.make(), shard.make(), shard.make(OTHER)
+    for ino in first, second:
+        shard.revoke(ino)
+        shard.op(SetAttr(ino=ino, gid=2), session=OTHER)
+        assert shard.writes(ino, CREDIT_BYTES // 2)
+    assert not shard.writes(second, CREDIT_BYTES // 2 + 1)
+    shard.op(SetAttr(ino=second, size=0))
+    shard.op(SetAttr(ino=first, size=0))
     shard.op(SetAttr(ino=other, gid=2), session=OTHER)
-    assert quota.usage(shard.kvs[0], group).credit is None
-    shard.op(SetAttr(ino=lost, gid=2), session=OTHER)
-    most = reserved or credit.BYTES_MAX
     assert not shard.writes(other, 1, OTHER)
-    assert not shard.writes(lost, most + 1)
-    assert shard.writes(lost, most)
-    shard.op(SetAttr(ino=later, gid=2), session=OTHER)  # the group is above its cap now
-    assert not shard.writes(later, 1)

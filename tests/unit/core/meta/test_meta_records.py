@@ -184,10 +184,10 @@ RECORDS = {
     "early losses": (
         commands.encode_batch(
             commands.Batch(
-                5, (commands.RecordEarlyLosses(session=7, losses=(commands.EarlyLoss(9, 2, 3),)),)
+                5, (commands.RecordEarlyLosses(session=7, losses=(commands.EarlyLoss(9, 2),)),)
             )
         ),
-        "92059193ac6561726c795f6c6f73736573079193090203",
+        "92059193ac6561726c795f6c6f737365730791920902",
     ),
     "note drained": (
         commands.encode_batch(commands.Batch(5, (commands.NoteDrained(session=7, revocations=2),))),
