@@ -2,13 +2,13 @@
 
 A mount can sleep through the end of an upgrade. The first log entry at the new level then begins
 with `RecordEarlyLosses`, which gives the mount the histories and the quota credit that a later
-revocation would have given it. The leader's memory is enough for that: another leader does not know
-a silent client's software, and so the upgrade is not finished without that client.
+revocation would have given it. Only the leader's memory has the inodes. Another leader does not
+know a silent client's software, and so only `--shut-out` finishes the upgrade without that client.
+The session's count of revocations then earns it the credit, but no histories.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import islice
 from typing import Any
@@ -34,11 +34,16 @@ class EarlyLosses:
         self._propose = propose
         self._losses: dict[tuple[int, int], commands.EarlyLoss] = {}
         """By session and inode, oldest first."""
+        self._is_early = level() < levels.RETURNING_CLIENTS
+        """Whether the sessions' records may have revocations that earned no credit."""
 
     @property
     def is_due(self) -> bool:
         """Whether there are losses that the next entry will record."""
-        return bool(self._losses) and self._level() >= levels.RETURNING_CLIENTS
+        if not (self._losses or self._is_early) or self._level() < levels.RETURNING_CLIENTS:
+            return False
+        self._is_early = self._is_early and bool(self._without_credit())
+        return bool(self._losses) or self._is_early
 
     async def propose(self, *batch: commands.Command) -> _Proposal:
         """Replicate commands as one entry; return its index and their results."""
@@ -71,11 +76,19 @@ class EarlyLosses:
             and not read.is_suspended(state, session, ino)
         ]
 
+    def _without_credit(self) -> list[int]:
+        """Return the sessions that may have lost WRITE leases, also under an earlier leader."""
+        return [
+            session
+            for session, record in read.sessions(self._group.state).items()
+            if record.open and record.revocations and not (record.first_loss or record.no_grace)
+        ]
+
     async def _record(self, batch: Sequence[commands.Command]) -> _Proposal:
         losses, self._losses = self._losses, {}
-        by_session: defaultdict[int, list[commands.EarlyLoss]] = defaultdict(list)
+        by_session: dict[int, list[commands.EarlyLoss]] = {s: [] for s in self._without_credit()}
         for (session, _), loss in losses.items():
-            by_session[session].append(loss)
+            by_session.setdefault(session, []).append(loss)
         ahead = [
             commands.RecordEarlyLosses(session=session, losses=tuple(own))
             for session, own in by_session.items()

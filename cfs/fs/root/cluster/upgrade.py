@@ -117,7 +117,8 @@ def obstacles(status: UpgradeProgress, *, shut_out: bool) -> tuple[str, ...]:
         reasons.append(
             f"silent clients that may run older software: {', '.join(status.silent)}: wake each "
             "machine and upgrade it; if one will not return, run cfs admin sessions --end "
-            "SESSION, or use --shut-out to evict the older ones, which lose their unsynced data"
+            "SESSION, or use --shut-out: the older ones then lose their unsynced data, and so may "
+            "the others if another client changes the same directories"
         )
     return tuple(reasons)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-from contextlib import nullcontext
 
 import pytest
 import trio
@@ -13,10 +12,9 @@ from msgspec.structs import replace
 from cfs.core import levels
 from cfs.core.api.quota import TREE, USER, Domain
 from cfs.core.errors import FsError
-from cfs.core.meta import commands
+from cfs.core.meta import commands, read
 from cfs.core.meta.quota_commands import Cap
 from cfs.fs.client.files import Files
-from cfs.fs.meta.leases import early_losses
 from tests.unit.fs.client.test_quotas import ALICE, MIB, ExhaustedRoot, limit
 from tests.unit.fs.client.world import World, run
 
@@ -188,10 +186,8 @@ def test_a_client_that_sleeps_through_an_upgrade_is_protected(case: str) -> None
 
 
 @pytest.mark.old_level
-@pytest.mark.parametrize("is_remembered", [True, False])
-def test_a_reservation_that_was_revoked_before_an_upgrade_becomes_credit(
-    monkeypatch: pytest.MonkeyPatch, *, is_remembered: bool
-) -> None:
+@pytest.mark.parametrize("has_election", [False, True])
+def test_a_lease_that_was_revoked_before_an_upgrade_earns_credit(*, has_election: bool) -> None:
     async def scenario(world: World) -> None:
         a, b = await clients(world)
         await limit(world, MIB)
@@ -200,12 +196,15 @@ def test_a_reservation_that_was_revoked_before_an_upgrade_becomes_credit(
         await a.write(handle, 1, b"u" * 100_000)
         world.cut.add("a")
         await b.getattr(ino)
+        if has_election:
+            world.lead(2)
+            await trio.sleep(15)
         world.raise_level()
         await b.write_file("/other", bytes(MIB - 10), sync=True)
         world.cut.clear()
-        with nullcontext() if is_remembered else pytest.raises(FsError):
-            await a.fsync(handle)
+        await a.fsync(handle)
+        assert await b.read_file("/thesis") == b"s" + b"u" * 100_000
+        sessions = read.sessions(world.services[world.shared.leader].shard_leader(0).group.state)
+        assert sum(bool(session.first_loss) for session in sessions.values()) == 1
 
-    if not is_remembered:
-        monkeypatch.setattr(early_losses, "LOSSES_MAX", 0)
     run(scenario, seeds=1, level=levels.RETURNING_CLIENTS - 1)
