@@ -102,7 +102,14 @@ def test_a_scheduled_backup_survives_missing_fragments():
 
 @pytest.mark.parametrize(
     "scene",
-    ["outdated_rights", "reused_volume", "reused_removed_volume", "reused_key", "former_role"],
+    [
+        "outdated_rights",
+        "reused_volume",
+        "reused_removed_volume",
+        "reused_key",
+        "former_role",
+        "overruled_failover",
+    ],
 )
 def test_a_failback_does_not_trust_a_reverted_site(scene):
     run(scene)

@@ -32,6 +32,7 @@ SCENES = {
         reverts.reused_removed_volume,
         reverts.reused_key,
         reverts.former_role,
+        reverts.overruled_failover,
     )
 }
 RUN_S = 1800.0

@@ -172,3 +172,38 @@ async def former_role(rig: Rig) -> None:
         assert await old.job("site_resolve", paths=[f"/reverted{number}"], apply=True)
         assert await _read(old, f"/reverted{number}") == f"/reverted{number}"
         await trio.sleep(SETTLE_S)
+
+
+async def overruled_failover(rig: Rig) -> None:
+    """The withdrawals of a secondary that was reverted and then promoted need a review."""
+    first = rig.primary
+    for access in ("gone", "kept"):
+        await first.command("s3_key_import", access=access, secret="s" * 8, user="b", uid=9, gid=1)
+    await publish(first)
+    await rig.add_secondary()
+    second = rig.sites[1]
+    assert await rig.catch_up()
+    images = await _images(second)
+    for site in (second, first):
+        await site.command("site_failover", site=site.name)
+        await trio.sleep(SETTLE_S)
+    with rig.partitioned():
+        await _revert(second, images)
+        await second.command("site_failover", site=second.name, accept_loss=True)
+        await second.command("s3_key_remove", access="gone")
+    await trio.sleep(SETTLE_S)
+    jobs = first.cluster.root_server().jobs
+    await fail_back(rig, first, dry_run=True, no_merge=True)
+    assert not jobs.active(restore_review.KIND) + jobs.active(restore_review.POLICIES)
+    await first.wait_for((await first.command("site_failback", no_merge=True))["id"])
+    await trio.sleep(SETTLE_S)
+    assert [list(job.spec["names"]) for job in jobs.active(restore_review.KIND)] == [
+        ["S3 key gone"]
+    ]
+    assert jobs.active(restore_review.POLICIES)
+    await _refused(rig, first, "first finish cfs admin review", no_merge=True)
+    await first.command("s3_key_remove", access="gone")
+    await first.cfs("admin", "review", "--done")
+    await fail_back(rig, first, no_merge=True)
+    assert not sites.follows(second.cluster.root().state)
+    assert _settings(second)[0][0].keys() & {"S3 key gone", "S3 key kept"} == {"S3 key kept"}

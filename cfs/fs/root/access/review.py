@@ -9,6 +9,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.errors import Malformed, Refused
+from cfs.core.root.jobs import read_jobs
 from cfs.core.root.records import JobState
 from cfs.core.root.restore_review import COMMAND, KIND, POLICIES, Review
 from cfs.fs.root.access import kinds, rights
@@ -46,6 +47,15 @@ class Reviews:
         has_level = self._runtime.replica.require().level >= levels.S3_USERS
         if has_level and not self._jobs.active(POLICIES):
             await self._jobs.start(POLICIES, Review.of(reason, ()).spec, started_by="restore")
+
+    async def require_once(self, review: Review) -> None:
+        """Start the reviews of credentials and policies, unless they have run for this reason."""
+        jobs = read_jobs(self._runtime.replica.state)
+        begun = {job.kind for job in jobs if job.spec.get("reason") == review.reason}
+        if KIND not in begun:
+            await self.begin(review)
+        if POLICIES not in begun:
+            await self.suspend_policies(review.reason)
 
     async def end(self, reason: str, kind: str = KIND) -> None:
         """End the review with this reason, if any, because the withdrawals are known now."""

@@ -292,7 +292,7 @@ class Failback:
             self._require_ready(remote)
             if site is None or remote.role != SiteRole.ASIDE:
                 return _report(remote.name, {}, None)
-            options, both = await self._examine(link, remote, site, spec)
+            options, both = await self._examine(link, remote, site, spec, dry_run=True)
             settings = await self._reconcile(link, remote, site, options)
             settings.carried.extend(f"the volume {v.name} is added" for v in both.new())
             async with self._merging(link, remote, site, options, context, both) as parts:
@@ -368,9 +368,9 @@ class Failback:
             raise Refused(restore_hold.doubt(what))
 
     async def _examine(
-        self, link: Link, remote: Site, site: SiteRecord, spec: Spec
+        self, link: Link, remote: Site, site: SiteRecord, spec: Spec, *, dry_run: bool = False
     ) -> tuple[Options, VolumeMerge]:
-        """Decide how far the old primary is trusted. Changes nothing, and raises Refused."""
+        """Decide how far the old primary is trusted. May start a review, and raises Refused."""
         both = await VolumeMerge.fetch(link, remote, self._replica, self._administer)
         obstacle = merge_obstacle(remote, site)
         if not obstacle and not self._common(site):
@@ -387,9 +387,11 @@ class Failback:
             )
         if obstacle and not spec.no_merge:
             raise Refused(obstacle)
-        if obstacle:
-            self._require_reviewed(remote)
         _check_independent(spec.options, both.paths())
+        if obstacle:
+            if not dry_run:  # a review suspends the bucket policies
+                await self._settings.review_differences(link, remote, term=site.term)
+            self._require_reviewed(remote)
         return replace(spec.options, trusted=not obstacle), both
 
     async def _clash(self, link: Link, site: SiteRecord, both: VolumeMerge) -> str:

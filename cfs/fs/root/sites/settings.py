@@ -169,6 +169,24 @@ class SettingsMerge:
         listed += list_records(_baseline(0, ours, shared), records, shared, with_volumes=False)
         return Outcome(ours, [f"the S3 key {key} stays revoked" for key in sorted(revoked)], listed)
 
+    async def review_differences(self, link: Link, remote: Site, *, term: int) -> None:
+        """Ask for a review of the rights that `compare` would give back to the other site.
+
+        A forced failover to this site has asked for one already. Without that, the other site was
+        writable unknown to this one, as when it was reverted and then promoted with a lower term.
+        """
+        if self._load(term) is not None:
+            return
+        access, tables, _ = await _fetch(link, remote)
+        tables |= {s3.ACCESS: access, OIDC: access.oidc}
+        names: list[str] = []
+        for kind in (kind for kind in rights.ALL if kind.table in tables):
+            there = kind.entries(tables[kind.table])
+            here = kind.entries(kind.table.read(self._vault, self._replica.state))
+            names += (name for name, entry in here.items() if there.get(name) != entry)
+        reason = f"{remote.name} accepted changes that were not replicated (term {term})"
+        await self._reviews.require_once(Review.of(reason, names))
+
     async def differing_keys(self, link: Link) -> list[int]:
         """Return the versions under which the sites have different volume keys."""
         reply: root.GetVolumeKeysReply = await link.call(ROOT_KEYS, root.GetVolumeKeys())
