@@ -53,6 +53,7 @@ from cfs.fs.root.sites.class_merge import ClassMerge
 from cfs.fs.root.sites.conflicts import KEPT_BYTES_MAX, Client, Conflicts, bounded
 from cfs.fs.root.sites.differences import is_directory, spelled
 from cfs.fs.root.sites.failover import Administer
+from cfs.fs.root.sites.follower import stalemate
 from cfs.fs.root.sites.limit_merge import LimitMerge, Setter
 from cfs.fs.root.sites.link import Connect, Link
 from cfs.fs.root.sites.merge_plan import AREA, Options, Plan
@@ -170,7 +171,13 @@ class Failback:
             )
 
     async def _check_with_fresh_state(self, site: SiteRecord | None) -> None:
-        """Like `_check`, but ask a secondary whether it has just diverged by going back."""
+        """Like `_check`, but ask the other site whether either has gone back."""
+        if site is not None and site.role != SiteRole.WRITES:
+            advice = ""
+            with suppress(Refused):
+                advice = stalemate(await self._reach(site), site, self._replica.cluster().name)
+            if advice:
+                raise Refused(advice)
         try:
             self._check({})
         except Refused:

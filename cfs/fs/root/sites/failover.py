@@ -33,7 +33,13 @@ from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.progress import amount
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.sites.conflicts import Conflict, Conflicts
-from cfs.fs.root.sites.follower import Follower, TooFewDisks, lost_promotion, require_history
+from cfs.fs.root.sites.follower import (
+    Follower,
+    TooFewDisks,
+    lost_promotion,
+    require_history,
+    stalemate,
+)
 from cfs.fs.root.sites.link import Connect, Link
 from cfs.fs.root.sites.source import NOT_PRIMARY
 from cfs.fs.root.sites.state import SiteState
@@ -254,12 +260,13 @@ class Failover:
     ) -> None:
         """Run a planned failover: stop the primary, replicate the rest, promote this site."""
         remote: Site = await link.call(SITE_STATE, GetSite(), timeout_s=PEER_TIMEOUT_S)
+        name = self._replica.cluster().name
         if SiteRole.ASIDE in (current.role, remote.role):
             raise UnsafeFailover(
-                "the sites have diverged: run cfs failback at the primary to merge the "
+                stalemate(remote, current, name)
+                or "the sites have diverged: run cfs failback at the primary to merge the "
                 "changes and swap the roles"
             )
-        name = self._replica.cluster().name
         require_history(remote, current, name)
         if remote.role == SiteRole.WRITES:
             if not current.moment:

@@ -447,6 +447,8 @@ class Follower:
                 return
             site, name = self._require_secondary(), self._replica.cluster().name
             require_history(remote, site, name)
+            if advice := stalemate(remote, site, name):
+                raise Refused(advice)
             if remote.role != SiteRole.WRITES:
                 # Only the site with the higher term can have stopped for a failover.
                 if remote.term > site.term and remote.handed == 0:
@@ -858,6 +860,21 @@ def require_history(remote: Site, site: SiteRecord, name: str) -> None:
             f"{remote.name} has gone back to before its upgrade, and lacks changes that {name} "
             f"has: upgrade {remote.name} again, or run cfs failover {name} --accept-loss at {name}"
         )
+
+
+def stalemate(remote: Site, site: SiteRecord, name: str) -> str:
+    """Name the way out if one site has diverged and the other is not the primary; else ""."""
+    roles = site.role, remote.role
+    if SiteRole.WRITES in roles or SiteRole.ASIDE not in roles:
+        return ""
+    # Both sites must give the same advice, also if their terms are equal.
+    (*_, behind), (*_, ahead) = sorted(
+        [(site.term, site.moment, name), (remote.term, remote.moment, remote.name)]
+    )
+    return (
+        f"neither site is the primary, because {behind} has gone back to an earlier state: stop "
+        f"{behind}, run cfs failover {ahead} --accept-loss at {ahead}, and start {behind} again"
+    )
 
 
 def lost_promotion(behind: str, ahead: str) -> str:

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api import admin
-from cfs.core.api.site import Demote, Introduce
+from cfs.core.api.site import BecomeSecondary, Demote, Introduce
 from cfs.core.errors import CfsError, NoSpace, Refused, Retryable, Unavailable
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import commands as shard_commands
@@ -842,6 +842,39 @@ def test_inapplicable_commands_explain_why_and_change_nothing() -> None:
         assert (a.writes, b.writes) == (True, False)
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@pytest.mark.parametrize("reverted", ["a", "b"])
+def test_the_advice_works_if_one_site_has_diverged_and_neither_is_the_primary(reverted) -> None:
+    async def story() -> None:
+        a, b = await pair(Faults())
+        revert = snapshot_of(b)
+        b.call = _down  # type: ignore[method-assign]
+        await take_over(b, accept_loss=True)
+        del b.call
+        await a.poll()
+        assert "the sites have diverged" in await run_command(a, "failover", site="a")
+        assert await run_command(a, "failback") == "JobId(id=1)"
+        if reverted == "a":  # after a failback
+            revert = snapshot_of(a)
+            await b.call("site.follow", BecomeSecondary(term=2))
+            await a.poll()
+            await take_over(a)
+            await settle(a, b)
+        revert()
+        ahead = b if reverted == "a" else a
+        advice = f"stop {reverted}, run cfs failover {ahead.name} --accept-loss at {ahead.name}"
+        for site in (a, b):
+            assert advice in await run_command(site, "failback")
+            assert advice in await run_command(site, "failover", site=ahead.name)
+        async with b.connect() as link:
+            with pytest.raises(Refused, match=advice):
+                await b.follower.replicate_once(link, await link.call("site.state", None))
+        ahead.call = _down  # type: ignore[method-assign]
+        await take_over(ahead, accept_loss=True)
+        assert (ahead.writes, ahead.other.writes) == (True, False)
+
+    run(story)
 
 
 def test_failover_and_failback_work_from_either_site() -> None:
