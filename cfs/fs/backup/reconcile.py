@@ -38,10 +38,13 @@ async def lost_backups(
     store: Store, keyring: Keyring, listing: Listing, expected: Expected
 ) -> Findings:
     """Return the backups whose manifests have disappeared without being pruned."""
-    wanted = {expected.newest, *expected.damaged} - {0}
+    wanted = {expected.newest} - {0}
     if listing.newest:
         with suppress(Damaged, Refused):  # the caller finds that out when it needs the manifest
-            wanted.update((await manifest.read(store, listing.newest, keyring)).body.earlier)
+            earlier = (await manifest.read(store, listing.newest, keyring)).body.earlier
+            # A later backup knows better than a reverted cluster: old marks of prunes are deleted.
+            wanted = {*earlier, *(number for number in wanted if number > listing.newest)}
+    wanted.update(expected.damaged)
     lost = ((wanted - listing.pruned) | listing.holds.keys()) - set(listing.numbers)
     names = {number: manifest.manifest_name(number) for number in sorted(lost)}
     # A backup may have been committed, or pruned, since the listing.

@@ -114,6 +114,20 @@ async def test_a_prune_without_the_cluster_is_no_loss_and_leaves_few_marks():
     assert (await marks.read_listing(rig.store)).pruned == {5}
 
 
+@pytest.mark.parametrize("is_pruned", [True, False])
+@in_trio
+async def test_a_reverted_cluster_tells_a_pruned_backup_from_a_lost_one(is_pruned):
+    rig = await independent_backups(1)
+    reverted = rig.knowledge()
+    if not is_pruned:
+        del rig.objects.data[manifest.manifest_name(1)]
+    for _ in range(3):
+        await rig.back_up()
+        if is_pruned:
+            await prune(rig.store, KEYRING, LAST)
+    assert await verify(rig, reverted) == (set() if is_pruned else {1})
+
+
 @in_trio
 async def test_an_empty_mount_point_is_not_a_new_repository():
     rig = await independent_backups(1)
