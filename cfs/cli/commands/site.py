@@ -19,6 +19,7 @@ from cfs.cli.output.screen import Console
 from cfs.core.api import admin
 from cfs.core.api.site import FAILOVER_TIMEOUT_S
 from cfs.core.errors import CfsError
+from cfs.core.root.restore_hold import RELEASE
 from cfs.core.root.restore_review import COMMAND
 from cfs.fs.display.escaping import one_line
 from cfs.fs.node.quantity import optional_rate, parse_rate
@@ -231,6 +232,11 @@ def _outcome(job: admin.Job) -> str:
         lines.append(f"Changes set aside: {count}. List them with cfs site conflicts.")
     else:
         lines.append("No conflicts.")
+    if result.get("held"):
+        lines.append(
+            f"Replication is stopped, because {result['site']} is on hold after it went back to "
+            f"an earlier state: check its files, then run {RELEASE} there."
+        )
     return "\n".join(map(one_line, lines))
 
 

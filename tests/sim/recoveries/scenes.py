@@ -10,7 +10,7 @@ from typing import Any
 import trio
 
 from cfs.core.recoveries import STATES, Outcome, Recovery
-from cfs.core.root import records, restore_review
+from cfs.core.root import records, restore_hold, restore_review
 from cfs.fs.client.tree_removal import empty_tree
 from tests.sim.pairs import mishaps, steps
 from tests.sim.pairs.rig import TINY, Rig
@@ -219,6 +219,10 @@ async def fail_back(rig: Rig, site: Site, **options: Any) -> dict[str, Any]:
     is_done = await site.wait_for(number) or await site.wait_for(number)
     job = site.cluster.root_server().jobs.find(number)
     rig.require(is_done, f"the failback is {job.state}: {job.last_error or job.message}")
+    if not options.get("dry_run"):
+        primary = next(each for each in rig.sites if each.name == job.result["site"])
+        is_held = restore_hold.is_held(primary.cluster.root().state)
+        rig.require(job.result["held"] == is_held, f"the hold is misreported: {job.result}")
     return job.result
 
 

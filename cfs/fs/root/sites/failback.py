@@ -273,7 +273,8 @@ class Failback:
                         context.cursor = mark_of(name, site.term).encode()
                     reply = await self._poll_remote(link, job, reply.job, context)
                     await trio.sleep(POLL_S)
-                return await self._result(name, link.map.name, context)
+                held = restore_hold.is_held(self._replica.state)
+                return await self._result(name, link.map.name, context) | {"held": held}
             remote: Site = await link.call(SITE_STATE, GetSite())
             site = self._site_state.record
             if site is not None and site.role == SiteRole.WRITES:
@@ -282,7 +283,8 @@ class Failback:
                 context.message = f"promoting {remote.name} to primary"
                 conflicts = tuple(self._conflicts.known())
                 await link.call(SITE_TAKE, ResumePrimary(conflicts=conflicts), timeout_s=TAKE_S)
-        return await self._result(remote.name, name, context)
+        # The old primary has caught up, so only a hold makes it report a rollback.
+        return await self._result(remote.name, name, context) | {"held": remote.rolled_back}
 
     async def plan(self, job: Job, context: JobContext) -> dict[str, Any]:
         """Report what a failback would do now, and change nothing."""
