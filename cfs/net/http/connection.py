@@ -99,7 +99,7 @@ class Connection:
             return False
         if request_head is None:
             return False
-        body = StreamBody(request_head, self.stream, self._buffered)
+        body, waits = StreamBody(request_head, self.stream, self._buffered), self.stream.waits
         if request_head.expects and body.done:
             # Without it `aws s3` misreads the next answer on this connection, and waits a minute.
             await self.stream.send(head.CONTINUE)
@@ -112,6 +112,7 @@ class Connection:
             body=body,
             peer=self._peer,
             secure=self.stream.secure,
+            has_waited=lambda: self.stream.waits != waits,
         )
         return await self._exchange(request, body, request_head)
 

@@ -96,6 +96,8 @@ class Request:
     """The address that the HTTP request came from, which may be that of a load balancer."""
     secure: bool
     """Whether the HTTP request arrived over TLS."""
+    has_waited: Callable[[], bool] = field(default=lambda: True)
+    """Callback that returns whether reading the body has waited for the client, or may have."""
 
 
 @dataclass(slots=True, kw_only=True, eq=False)

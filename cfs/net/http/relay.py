@@ -148,6 +148,7 @@ async def _answer(sent: _Request, answer: RequestHandler) -> _Response:
         body=BytesBody(sent.body),
         peer=sent.peer,
         secure=sent.secure,
+        has_waited=lambda: False,
     )
     try:
         response = await answer(request)

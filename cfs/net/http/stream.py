@@ -56,6 +56,8 @@ class Stream:
         self.secure = isinstance(sock, ssl.SSLSocket)
         self.received = 0
         self.sent = 0
+        self.waits = 0
+        """How often the peer has kept this side waiting."""
         self.slow_from = math.inf
         """When the peer counts as slow if the current wait for it lasts; infinite without one."""
         self._waited_s = 0.0
@@ -110,6 +112,7 @@ class Stream:
             await self._wait(timeout_s, reads=reads)
 
     async def _wait(self, timeout_s: float, *, reads: bool) -> None:
+        self.waits += 1
         started = trio.current_time()
         moved = self.received + self.sent - self._moved_before
         self.slow_from = started + min(SLOW_S, SLOW_S + moved / RATE_MIN - self._waited_s)

@@ -23,10 +23,10 @@ from cfs.fs.gateway.s3.auth.namespace import SEPARATOR, Namespace
 from cfs.fs.gateway.s3.auth.users import key_of_user
 from cfs.fs.gateway.s3.auth.visible_buckets import VisibleBuckets
 from cfs.fs.gateway.s3.objects import locks
-from cfs.fs.gateway.s3.objects.buckets import Buckets
+from cfs.fs.gateway.s3.objects.buckets import Buckets, replaced
 from cfs.fs.gateway.s3.objects.listing import KEYS_MAX, ListedObject, Lister, ListQuery, Page
 from cfs.fs.gateway.s3.objects.settings import XATTR_BYTES_MAX, BucketConfiguration
-from cfs.fs.gateway.s3.objects.tree import GATEWAY
+from cfs.fs.gateway.s3.objects.tree import GATEWAY, Destination
 from cfs.fs.gateway.s3.protocol.conditions import xml_date
 from cfs.fs.gateway.s3.protocol.documents import Content, Markup, escaped, serialised
 from cfs.fs.gateway.s3.protocol.errors import S3Error
@@ -35,6 +35,8 @@ from cfs.fs.gateway.s3.protocol.request import DOCUMENT_BYTES_MAX, S3Request, xm
 from cfs.net.http.message import Response
 
 Encode = Callable[[bytes], str]
+PROMPT_BYTES_MAX = 64 << 10
+"""The largest body that takes no time to read once it has arrived, however it is framed."""
 
 
 class BucketOperations:
@@ -144,13 +146,31 @@ class BucketOperations:
         """
         return await self._open(await self._current(request), writes=writes)
 
-    async def confirm_upload(self, request: S3Request) -> None:
-        """Authorize a received upload again if the access table was reloaded. Raises S3Error.
+    def confirmed(
+        self, destination: Destination, request: S3Request, bucket: Admitted
+    ) -> Destination:
+        """Arrange for a request to be authorized again when the data to store is complete."""
+        return destination._replace(confirm=partial(self._confirm, request, bucket))
 
-        Conditions on the time still see the upload's start, as in S3.
+    async def _confirm(self, request: S3Request, bucket: Admitted) -> None:
+        """Raise S3Error or EACCES unless a request is still admitted as it was at its start.
+
+        Conditions on the time still see the start, as in S3.
         """
-        if (current := await self._current(request)) is not request:
-            await self._open(replace(current, time_ns=request.time_ns), writes=True)
+        if _was_prompt(request):
+            return
+        current = replace(await self._current(request), time_ns=request.time_ns)
+        now = await self._open(current, writes=True)
+        if now.ino != bucket.ino:
+            raise replaced(bucket.name)
+        is_same = now.acts_like(bucket)
+        if not is_same or "uploadId" in request.query:  # no later step checks this for a part
+            await self._authorization.tree.check_writable(now, request.key)
+        if not is_same:
+            raise S3Error(
+                "ServiceUnavailable",
+                f"the access to bucket {bucket.name} changed during the upload; send it again",
+            )
 
     async def _open(self, request: S3Request, *, writes: bool) -> Admitted:
         intent = _intent(request, writes=writes)
@@ -255,6 +275,14 @@ class BucketOperations:
             contents.append(("Contents", _object(entry, encode, more)))
         common = [("CommonPrefixes", [("Prefix", encode(prefix))]) for prefix in page.common]
         return [*contents, *common]
+
+
+def _was_prompt(request: S3Request) -> bool:
+    """Return whether all the data that a request stores was there at its admission."""
+    length = request.http.body.length
+    is_short = length is not None and length <= PROMPT_BYTES_MAX
+    is_in_body = request.operation in {"PutObject", "UploadPart"}
+    return is_in_body and is_short and not request.http.has_waited()
 
 
 def _intent(request: S3Request, *, writes: bool) -> AccessRequest:

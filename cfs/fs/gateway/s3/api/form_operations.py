@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from functools import partial
 from urllib.parse import urlencode, urlsplit
 
 from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations
@@ -74,9 +73,7 @@ class FormOperations:
             metadata.tags = read_tags(key_of(fields["tagging"]))
         bucket = await self._buckets.open(request, writes=True)
         destination = await self._objects.destination(request, bucket, metadata)
-        confirm = partial(self._buckets.confirm_upload, request)
-        payload = Payload(http, None, md5=True, at_end=confirm)
-        stored = await self._writer.put(destination, payload, metadata, {})
+        stored = await self._writer.put(destination, Payload(http, None, md5=True), metadata, {})
         more = version_header(stored.metadata) | checksum_headers(stored.metadata)
         return _response(request, url, stored.metadata.etag, more)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import mimetypes
 from collections.abc import Mapping
 from dataclasses import replace
-from functools import partial
 from typing import NamedTuple
 from urllib.parse import parse_qsl, urlencode
 
@@ -172,8 +171,7 @@ class ObjectOperations:
         """Handle the S3 `PutObject` request."""
         metadata = parse_metadata(headers_with_metadata(request))
         bucket = await self._buckets.open(request, writes=True)
-        confirm = partial(self._buckets.confirm_upload, request)
-        payload = Payload(request.http, request.signed, md5=True, at_end=confirm)
+        payload = Payload(request.http, request.signed, md5=True)
         destination = await self.destination(request, bucket, metadata)
         stored = await self._writer.put(destination, payload, metadata, request.headers)
         headers = {"etag": f'"{stored.metadata.etag}"', **checksum_headers(stored.metadata)}
@@ -186,6 +184,7 @@ class ObjectOperations:
         new, lock = self._acl_and_lock(request, bucket)
         metadata.uploader = _uploader(request, bucket)
         destination = await self.versions.begin(bucket, request.key, metadata)
+        destination = self._buckets.confirmed(destination, request, bucket)
         return lock.at(new.at(destination), self.tree, self.versions, bucket, request.key)
 
     def _acl_and_lock(self, request: S3Request, bucket: Admitted) -> tuple[NewObject, NewLock]:
@@ -211,6 +210,7 @@ class ObjectOperations:
         headers, metadata.uploader = deferred(metadata.headers), _uploader(request, bucket)
         metadata.headers = {n: value for n, value in metadata.headers.items() if n not in headers}
         destination = NewObject.of(self.files, request, bucket, headers).at(destination)
+        destination = self._buckets.confirmed(destination, request, bucket)
         lock = NewLock.of(self.files, bucket, headers)
         return lock.at(destination, self.tree, self.versions, bucket, request.key)
 

@@ -18,7 +18,7 @@ from cfs.fs.gateway.s3.auth.users import uid_of
 from cfs.fs.gateway.s3.objects.listing import KEYS_MAX, common_prefix
 from cfs.fs.gateway.s3.objects.metadata import PARTS_MAX, ObjectMetadata, read_metadata, size_of
 from cfs.fs.gateway.s3.objects.reading import Span, copy_span, exact_range
-from cfs.fs.gateway.s3.objects.tree import Bucket
+from cfs.fs.gateway.s3.objects.tree import Destination
 from cfs.fs.gateway.s3.objects.uploads import RequestedPart, Upload, Uploads, record_of
 from cfs.fs.gateway.s3.objects.writing import Writer
 from cfs.fs.gateway.s3.protocol import digests
@@ -74,9 +74,7 @@ class UploadOperations:
         bucket, upload = await self._open(request)
         payload = Payload(request.http, request.signed, md5=True)
         payload.compute(upload.record.algorithm)
-        destination = self._uploads.destination(
-            bucket, upload, request.number("partNumber", 0, PARTS_MAX + 1)
-        )
+        destination = self._destination(request, bucket, upload)
         stored = await self._writer.put(destination, payload, ObjectMetadata(), {})
         headers = {"etag": f'"{stored.metadata.etag}"', **checksum_headers(stored.metadata)}
         headers.pop("x-amz-checksum-type", None)
@@ -98,9 +96,7 @@ class UploadOperations:
             await copy_span(self._objects.files, file, source.bucket, handle, 0, span)
             return part
 
-        destination = self._uploads.destination(
-            bucket, upload, request.number("partNumber", 0, PARTS_MAX + 1)
-        )
+        destination = self._destination(source.request, bucket, upload)
         stored = await self._writer.put_filled(destination, fill, {})
         elements = [("ETag", f'"{etag}"'), ("LastModified", xml_date(stored.attr.mtime_ns))]
         response = xml("CopyPartResult", [*elements, *sum_elements(stored.metadata)])
@@ -270,7 +266,12 @@ class UploadOperations:
         elements += [("CommonPrefixes", [("Prefix", encode(fold))]) for fold in common]
         return xml("ListMultipartUploadsResult", elements)
 
-    async def _open(self, request: S3Request) -> tuple[Bucket, Upload]:
+    def _destination(self, request: S3Request, bucket: Admitted, upload: Upload) -> Destination:
+        number = request.number("partNumber", 0, PARTS_MAX + 1)
+        destination = self._uploads.destination(bucket, upload, number)
+        return self._buckets.confirmed(destination, request, bucket)
+
+    async def _open(self, request: S3Request) -> tuple[Admitted, Upload]:
         bucket = await self._buckets.open(request, writes=True)
         return bucket, await self._find_own(bucket, request)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 from dataclasses import dataclass
+from operator import attrgetter
 
 from cfs.core.api.meta import Attr
 from cfs.core.api.s3_users import User
@@ -64,6 +65,11 @@ class Admitted(Bucket):
     def has_acls(self) -> bool:
         """Whether S3 ACLs are enabled for the bucket."""
         return not self.legacy and self.settings.ownership != ENFORCED
+
+    def acts_like(self, other: Admitted) -> bool:
+        """Return whether two admissions store an object with the same credentials and owner."""
+        fields = attrgetter("principal", "guest", "delegated", "by_policy", "private", "attr.uid")
+        return fields(self) == fields(other)
 
     def confirm(self, attr: Attr) -> None:
         """Raise ENOENT, which restarts the request, if the S3 object is not the authorized one."""

@@ -98,6 +98,8 @@ class Destination(NamedTuple):
     """Callback that applies Object Lock once the file is durable under its name."""
     modified_ns: int | None = None
     """The modification time of an imported object."""
+    confirm: Callable[[], Awaitable[None]] | None = None
+    """Callback that authorizes the request again, when the data is complete and before `find`."""
 
 
 class ObjectFile(NamedTuple):

@@ -159,6 +159,8 @@ class Writer:
     ) -> Stored:
         """Store an S3 object at its destination, retrying if that changes concurrently."""
         async with _cleanup_on_failure(destination):
+            if destination.confirm is not None:
+                await destination.confirm()
             try:
                 return await self._try_storing(destination, conditions, store, is_locked=False)
             except _NeedsLock as needed:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 
 from cfs.fs.gateway.s3.auth.signature import UNSIGNED
 from cfs.fs.gateway.s3.auth.signed import Signed
@@ -39,19 +39,12 @@ class Payload:
     """A reader that decodes and verifies the body of an S3 request."""
 
     def __init__(
-        self,
-        request: Request,
-        signed: Signed | None,
-        *,
-        md5: bool = False,
-        summed: bool = True,
-        at_end: Callable[[], Awaitable[None]] | None = None,
+        self, request: Request, signed: Signed | None, *, md5: bool = False, summed: bool = True
     ) -> None:
         """Set up decoding and verification from the request's headers. Raises S3Error.
 
         `md5` computes the MD5 even if the client sent none. `summed` means that checksum headers
-        describe this body, rather than the object that the request refers to. `at_end` runs
-        after the last byte, and can refuse the body by raising.
+        describe this body, rather than the object that the request refers to.
         """
         headers = request.headers
         declared = headers.get("x-amz-content-sha256", UNSIGNED) if signed else UNSIGNED
@@ -59,7 +52,6 @@ class Payload:
             declared = UNSIGNED_TRAILER
         self._body = request.body
         self._signed = signed
-        self._at_end = at_end
         self._wrapped = declared.startswith(STREAMING)
         self._trailing = self._wrapped and declared.endswith("-TRAILER")
         if self._wrapped and declared not in {
@@ -165,8 +157,6 @@ class Payload:
             count = await self._body.receive_into(buffer)
         if not count:
             self._end()
-            if self._at_end is not None:
-                await self._at_end()
             return 0
         self.received += count
         if self._digests or self._chunk is not None:
