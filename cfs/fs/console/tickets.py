@@ -32,6 +32,8 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     ino: int = 0
     uid: int = 0
     """The file that had the path, and its owner. A link of an earlier release has no inode."""
+    since_ns: int = 0
+    """The time after which an upload must have been made for the link to follow it."""
 
 
 class Presented(NamedTuple):

@@ -100,9 +100,8 @@ class Objects:
     async def describe(self, path: str, version: str) -> tuple[Attr, ObjectMetadata, bool]:
         """Return the attributes and metadata of an object that the user may read.
 
-        The flag says whether the object's owner has stored it. S3 users, and all users under
-        `BucketOwnerEnforced`, store objects in the name of the bucket's owner. The object
-        records that, but not if an older gateway has stored it, so the present settings count too.
+        The flag says whether the file itself records that its owner has stored it. It is not set
+        where S3 users, or all users under `BucketOwnerEnforced`, store objects in that name.
         """
         request = request_for(self.requester, "GET", self.bucket, path, query=_version(version))
         parsed, bucket = await self.local.admit(self.requester, request)
@@ -112,7 +111,8 @@ class Objects:
         has_users = any(user.owner in {None, bucket.attr.uid} for user in parsed.access.users)
         is_shared = bucket.is_owner_enforced or (is_open and has_users)
         is_doubtful = is_shared and file.attr.uid == bucket.attr.uid
-        return file.attr, metadata, metadata.uploader in {None, file.attr.uid} and not is_doubtful
+        is_recorded = (metadata.uploader, metadata.ino) == (file.attr.uid, file.attr.ino)
+        return file.attr, metadata, is_recorded and not is_doubtful
 
     async def write(self, path: str, body: Body, kind: str, *, replace: bool) -> str:
         """Store an object with a media type, and return its ETag; durable on return."""

@@ -371,7 +371,7 @@ async def create_link(call: UserCall, request: NewLink) -> Link:
     """Make a link with which anybody can download a file, for up to 7 days.
 
     It has the access that the user has when it is opened, and ends with the key or the token. It
-    follows its owner's new uploads to the same key, but no file that is renamed to its path.
+    follows its owner's new uploads to the same key, but no older or renamed file.
     """
     holder, expires_ms = call.holder, call.cluster.now_ms() + request.valid_s * 1000
     if expires_ms > _ends_ms(holder):
@@ -391,6 +391,7 @@ async def create_link(call: UserCall, request: NewLink) -> Link:
         version=request.version,
         ino=attr.ino,
         uid=attr.uid,
+        since_ns=max(call.cluster.process.time.time_ns(), attr.btime_ns),
     )
     secret = secret_of(key) if is_key else await _volume_secret(call.cluster, key.volume)
     assert secret is not None
@@ -416,7 +417,9 @@ async def follow_link(visit: Visit, request: SharedFile) -> Response:
         describe = partial(objects.describe, path, ticket.version)
         attr, metadata, is_owners = await retry_on_enoent(describe)
         is_upload = is_owners and metadata.key == key_digest(ticket.bucket, ticket.path)
-        if ticket.ino not in {0, attr.ino} and not (is_upload and attr.uid == ticket.uid):
+        is_newer = min(attr.btime_ns, attr.mtime_ns) > ticket.since_ns  # a restore keeps the mtime
+        is_followed = is_upload and is_newer and attr.uid == ticket.uid
+        if ticket.ino not in {0, attr.ino} and not is_followed:
             raise BadRequest(404, "another file has taken this file's name; ask for a new link")
         return await _send_file(visit, recheck, objects, path, ticket.version, metadata.etag)
 

@@ -86,7 +86,7 @@ class Console:
         return admin.Done()
 
     async def describe(self, *_):
-        return Mock(), ObjectMetadata(), False
+        return Mock(btime_ns=0, mtime_ns=0), ObjectMetadata(), False
 
     async def read(self, *_):
         async def pieces():

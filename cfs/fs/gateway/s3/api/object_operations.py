@@ -15,7 +15,6 @@ from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations
 from cfs.fs.gateway.s3.api.described_listings import hidden_locks, is_allowed
 from cfs.fs.gateway.s3.api.members import META, WITH_TAGS
 from cfs.fs.gateway.s3.auth.admitted import Admitted
-from cfs.fs.gateway.s3.objects.buckets import principal_of
 from cfs.fs.gateway.s3.objects.listing import KEYS_MAX
 from cfs.fs.gateway.s3.objects.locks import NewLock, check_future, lock_headers
 from cfs.fs.gateway.s3.objects.metadata import (
@@ -182,7 +181,7 @@ class ObjectOperations:
     ) -> Destination:
         """Return a new object's destination, including its ACL and lock. Raises S3Error."""
         new, lock = self._acl_and_lock(request, bucket)
-        metadata.uploader = _uploader(request, bucket)
+        metadata.uploader = _uploader(request)
         destination = await self.versions.begin(bucket, request.key, metadata)
         destination = self._buckets.confirmed(destination, request, bucket)
         return lock.at(new.at(destination), self.tree, self.versions, bucket, request.key)
@@ -207,7 +206,7 @@ class ObjectOperations:
         destination: Destination,
     ) -> Destination:
         """Revalidate and apply the ACL and Object Lock headers saved with a multipart upload."""
-        headers, metadata.uploader = deferred(metadata.headers), _uploader(request, bucket)
+        headers, metadata.uploader = deferred(metadata.headers), _uploader(request)
         metadata.headers = {n: value for n, value in metadata.headers.items() if n not in headers}
         destination = NewObject.of(self.files, request, bucket, headers).at(destination)
         destination = self._buckets.confirmed(destination, request, bucket)
@@ -486,7 +485,6 @@ def checksum_elements(metadata: ObjectMetadata) -> list[tuple[str, Content]]:
     return elements
 
 
-def _uploader(request: S3Request, bucket: Admitted) -> int | None:
+def _uploader(request: S3Request) -> int | None:
     """Return the uid to record in a new object, whose owner may be another user."""
-    uid = principal_of(request.user).uid
-    return None if uid == bucket.attr.uid else uid
+    return None if request.user is None else request.user.uid

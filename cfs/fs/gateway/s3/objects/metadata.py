@@ -87,7 +87,7 @@ class ObjectMetadata(msgspec.Struct, kw_only=True, omit_defaults=True):
     imported: bool = False
     """Whether `cfs s3 import` has stored these bytes, and so may replace or delete them."""
     uploader: int | None = None
-    """The uid that stored the object, unless it owned the bucket; older releases record none."""
+    """The uid that stored the object; None if anonymous, imported, or by an older release."""
 
     def of_part(self, number: int) -> ObjectMetadata:
         """Return the checksums of one part, counted from 1. A plain object has a single part."""
