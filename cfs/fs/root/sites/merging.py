@@ -11,7 +11,8 @@
 Each volume is a tree of its own, which goes through these steps with the same snapshots.
 
 The merge can be interrupted anywhere and run again with the same `mark`. The snapshots make the
-plan the same each time, and every step recognises its finished work.
+plan the same each time, and every step recognises its finished work. Only the snapshots show
+that a merge has begun: a restored backup can bring back the files of another with the same `mark`.
 """
 
 from __future__ import annotations
@@ -147,16 +148,17 @@ class Merging:
         They are listed together with `settings`. Everything is durable on return.
         """
         names = snapshots.names
-        if not await self._aside.is_listed():  # it is listed last
-            slot = snapshots.find(names.promoted) or await snapshots.take(
-                names.promoted, self._live.root
-            )
+        slot, kept = snapshots.find(names.promoted), snapshots.find(names.old_primary)
+        if not kept:
+            for merging in (*volumes, self):
+                await merging.make_room(has_begun=bool(slot))
+        if not (kept and await self._aside.is_listed()):  # it is listed last
+            slot = slot or await snapshots.take(names.promoted, self._live.root)
             plans: dict[Merging, Plan] = {}
             for merging in (*volumes, self):
                 plan = await merging.plan(options, merging.in_snapshot(slot))
                 if plan.units or plan.classes or merging is self:
                     plans[merging] = plan
-            kept = snapshots.find(names.old_primary)
             if not kept:
                 self._note("copying the changes of the old primary")
                 for merging, plan in plans.items():
@@ -177,6 +179,16 @@ class Merging:
     def in_snapshot(self, slot: int) -> Tree:
         """Return this volume's tree in a snapshot of the promoted site."""
         return Tree.of_snapshot(self._here, slot, self._live.root)
+
+    async def make_room(self, *, has_begun: bool) -> None:
+        """Rename another failback's directory that has this one's name, before the copy is kept.
+
+        This failback creates its directory after its first snapshot (`has_begun`), and its index
+        after the second.
+        """
+        with self._naming_volume():
+            if not has_begun or await self._aside.is_listed():
+                await self._aside.rename_as_earlier()
 
     async def keep(self, plan: Plan, common_name: str) -> None:
         """Copy the old primary's tree, durably."""

@@ -14,6 +14,9 @@ at every feature level and its size is not limited:
 Each volume has such a directory in its own root, so its data and names stay in it. Paths start at
 that root.
 
+A restored cluster counts its terms from the start, so a name can be in use. The failback then
+renames the older directory to `earlier-N-SITE-TERM`, where its entries stay open.
+
 An entry is open for as long as its `beside` file exists.
 
 Before anything is merged, `tree` holds the whole tree of the old primary, and a snapshot of it is
@@ -36,6 +39,7 @@ from cfs.core.api.volumes import Volume
 from cfs.core.errors import Refused, suppress_errno
 from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
+from cfs.fs.client.names import RENAME_NOREPLACE
 from cfs.fs.root.sites import copying, work_files
 from cfs.fs.root.sites.applications import database_files
 from cfs.fs.root.sites.differences import (
@@ -184,6 +188,16 @@ class SetAside:
         own = await copying.directory(files, top, self.mark.encode())
         return await copying.directory(files, own, name)
 
+    async def rename_as_earlier(self) -> None:
+        """Free this failback's name, durably, if a directory has it."""
+        area, name = await self._live.find(AREA), name_of(self.path)
+        taken = await self._live.entries(area if _is_ours(area) else None, AREA)
+        if area is not None and name in taken:
+            names = (b"earlier-%d-%b" % (number, name) for number in range(1, len(taken) + 1))
+            free = next(each for each in names if each not in taken)
+            await self._files.rename(area.ino, name, area.ino, free, RENAME_NOREPLACE)
+            await self._files.sync()
+
     async def is_listed(self) -> bool:
         """Return whether the failback's conflict index is complete, as it is after the merge."""
         return await self._live.find(self.path + b"/index") is not None
@@ -238,7 +252,8 @@ class SetAside:
         attr = await self._live.find(self.path + b"/index/%d" % number)
         if attr is None:
             return None
-        entries = await copying.read_list(self._files, attr, UnmergedChange)
+        stored = await copying.read_list(self._files, attr, UnmergedChange)
+        entries = [self._relocated(entry) for entry in stored]
         closed: set[UnmergedChange] = set()
 
         async def check(entry: UnmergedChange) -> None:
@@ -322,6 +337,13 @@ class SetAside:
 
         if since_ns:
             await work_files.purge(self._files, self.root, since_ns, is_work)
+
+    def _relocated(self, entry: UnmergedChange) -> UnmergedChange:
+        """Point an entry into this directory, which may have been renamed since it was listed."""
+        if not entry.beside.startswith(AREA + b"/"):
+            return entry
+        _, _, below = entry.beside.removeprefix(AREA + b"/").partition(b"/")
+        return msgspec.structs.replace(entry, beside=self.path + b"/" + below)
 
     async def _drop(self, parent: int, name: bytes) -> None:
         with suppress_errno(errno.EPERM):  # a copy that a user has protected stays

@@ -25,7 +25,7 @@ from cfs.fs.client.numbers import identity
 from cfs.fs.root.sites import copying, install, merging
 from cfs.fs.root.sites.differences import ANNEX_PART, Tree
 from cfs.fs.root.sites.merge_plan import Options
-from cfs.fs.root.sites.set_aside import SetAside
+from cfs.fs.root.sites.set_aside import SetAside, UnmergedChange
 from tests.system.cluster import full
 from tests.unit.fs.root.sites.diverged import (
     CHANGES,
@@ -510,6 +510,7 @@ def test_no_journal_is_written_that_a_recovery_would_ignore(
     async def scenario(sites: Sites) -> None:
         await sites.diverge(files("/d/f"))
         await edit(sites.a, {"/d/f": "a"})
+        await sites.take(SNAPSHOTS.promoted, ROOT_INO)  # a merge creates its directory afterwards
         journals, getattr_ = await SetAside(sites.b, MARK).directory(b"work"), sites.b.getattr
 
         async def in_volume(ino: int) -> Any:
@@ -519,6 +520,47 @@ def test_no_journal_is_written_that_a_recovery_would_ignore(
         conflicts = await sites.merge()
         assert await sites.b.read_file("/d/f") == (b"a" if is_merged else b"common")
         assert ["too many" in c.reason for c in conflicts.values()] == ([] if is_merged else [True])
+
+    with_sites(scenario)
+
+
+async def restore_earlier_failback(files: Files, text: str, *, is_listed: bool = True) -> None:
+    """Create the directory that a backup of an earlier failback with the same name contains."""
+    aside, beside = SetAside(files, MARK), f"{ASIDE}/both/f"
+    await aside.directory(b"tree")
+    await edit(files, {beside: text})
+    if is_listed:
+        entry = UnmergedChange(path=b"/both/f", change="added", reason="", beside=beside.encode())
+        await aside.write_index([entry])
+    await files.sync()
+
+
+@pytest.mark.parametrize("case", ["listed", "unfinished", "twice", "after an interruption"])
+def test_the_restored_directory_of_an_earlier_failback_is_not_taken_for_this_one(case: str) -> None:
+    async def scenario(sites: Sites) -> None:
+        if case == "twice":
+            await restore_earlier_failback(sites.first, "earlier")
+            await SetAside(sites.first, MARK).rename_as_earlier()
+        if case != "after an interruption":
+            await restore_earlier_failback(sites.first, "earlier", is_listed=case != "unfinished")
+        await sites.diverge(files("/both/f"))
+        await edit(sites.a, {"/both/f": "a", "/only/a": "a"})
+        await edit(sites.b, {"/both/f": "b"})
+        if case == "after an interruption":
+            await sites.take(SNAPSHOTS.promoted, ROOT_INO)
+            await restore_earlier_failback(sites.b, "earlier")
+        for _ in range(2):  # the second run finds its own directory, and leaves it in place
+            assert list(await sites.merge()) == [b"/both/f"]
+            assert await contents(sites.b) == {"/both/f": "b", "/only/a": "a"}
+            *earlier, own = await SetAside.all(sites.b)
+            assert (own.mark, len(earlier)) == (MARK, 2 if case == "twice" else 1)
+        for aside in earlier:
+            assert await sites.b.read_file(aside.path + b"/tree/both/f") == b"earlier"
+            entries = await aside.entries()
+            assert len(entries) == (case != "unfinished")
+            await aside.close(entries)
+            assert not await aside.entries()
+        assert await sites.b.read_file(f"{ASIDE}/both/f") == b"a"
 
     with_sites(scenario)
 
