@@ -31,7 +31,7 @@ from cfs.fs.client import bucket_settings
 from cfs.fs.client.entry_copier import EntryCopier
 from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import identity, live_ino, snapshot_ino
-from cfs.fs.root.sites import copying
+from cfs.fs.root.sites import copying, s3_versions
 from cfs.fs.root.sites.applications import database_files
 from cfs.fs.root.sites.class_merge import ClassMerge
 from cfs.fs.root.sites.differences import (
@@ -128,13 +128,18 @@ class Merging:
         self._note("comparing the trees of both sites")
         if self._volume and await self._entries.attr(self._common.root) is None:
             self._common = EmptyTree(self._here, (promoted or self._live).root)
-        return await make_plan(
+        promoted = promoted or self._live
+        plan = await make_plan(
             common=self._common,
             old_primary=self._old_primary,
-            promoted=promoted or self._live,
+            promoted=promoted,
             options=options.within(self.prefix),
             pace=self._pace,
         )
+        if not options.trusted:
+            for unit in plan.units:
+                unit.changes = await s3_versions.without_lost_history(unit.changes, promoted)
+        return plan
 
     async def run(
         self,

@@ -173,7 +173,7 @@ async def apply(
     installer: Installer,
     *,
     base: Tree,
-    source: Tree,
+    source: KeptTree,
     pace: SpendBytes,
 ) -> list[UnmergedChange]:
     """Replace conflicting paths with the old primary's versions.
@@ -200,10 +200,12 @@ async def apply(
         if not is_within(path, tops)
     ]
     removed = {entry.path for entry in entries if entry.change == "removed"}
+    differing = [change async for change in changes(base, source, sorted(tops), relevant)]
+    unseen = await _unseen_versions(differing, removed, source)
     wanted += [
         change
-        async for change in changes(base, source, sorted(tops), relevant)
-        if change.new or not s3_versions.is_history(change.path) or is_within(change.path, removed)
+        for change in differing
+        if change.path not in unseen
         if not await equal(base, change.old, source, change.new, pace)
     ]
     await _check_parents(base, source, wanted)
@@ -221,6 +223,18 @@ async def apply(
         for entry in await aside.entries()
         if entry.change != SETTING and (entry.path in adjusted or is_within(entry.path, tops))
     ]
+
+
+async def _unseen_versions(
+    differing: Sequence[Change], removed: set[bytes], source: KeptTree
+) -> set[bytes]:
+    """Return the S3 versions that the old primary lacks but did not delete, with their history."""
+    unseen: set[bytes] = set()
+    for path, _, new in differing:
+        is_missing = new is None and s3_versions.is_history(path)
+        if is_missing and not (is_within(path, removed) and await source.was_common(path)):
+            unseen.update(filter(s3_versions.is_history, lineage(path)))
+    return unseen & {change.path for change in differing if change.new is None}
 
 
 async def _check_parents(base: Tree, source: Tree, wanted: Sequence[Change]) -> None:

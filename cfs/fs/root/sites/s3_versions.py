@@ -33,6 +33,7 @@ from cfs.fs.root.sites.differences import (
     Change,
     Tree,
     is_directory,
+    lineage,
     name_of,
     parent_of,
     spelled,
@@ -56,6 +57,23 @@ class _Metadata(msgspec.Struct):
 def is_history(path: bytes) -> bool:
     """Return whether a path is a directory of noncurrent versions, or such a version."""
     return b"/%b/%b/" % (ANNEX_PART, NONCURRENT) in path + b"/"
+
+
+async def without_lost_history(changes: Sequence[Change], promoted: Tree) -> list[Change]:
+    """Drop the removals that would delete versions, for an old primary that has gone back.
+
+    It may never have seen those versions. A directory that holds any stays, so its objects are
+    removed one by one, each into its history.
+    """
+    removed = {change.path for change in changes if change.new is None}
+    spared = {path for path in removed if is_history(path)}
+    for path in sorted(removed):
+        top = None if parent_of(path) in removed else await promoted.find(path)
+        if top is not None and is_directory(top):
+            async for below, attr in promoted.walk(top, path):
+                if is_history(below) or await _version(promoted, attr):
+                    spared.update(lineage(parent_of(below)))
+    return [change for change in changes if change.new or change.path not in spared]
 
 
 async def keep_replaced(change: Change, *, base: Tree, source: Tree, live: Tree) -> None:

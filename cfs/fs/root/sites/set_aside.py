@@ -138,6 +138,10 @@ class KeptTree(Tree):
             )
         return original
 
+    async def was_common(self, path: bytes) -> bool:
+        """Return whether a path is known to have existed in the last common snapshot."""
+        return self._common is not None and await self._common.find(path) is not None
+
 
 class SetAside:
     """The directory that holds the changes which one failback did not merge."""

@@ -27,7 +27,7 @@ from cfs.fs.gateway.s3.objects.writing import Writer
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.root.sites.merge_plan import Options
 from cfs.net.system import SystemEntropy, TrioThreads
-from tests.unit.fs.root.sites.diverged import Sites, with_sites
+from tests.unit.fs.root.sites.diverged import Sites, edit, with_sites
 
 KEYS = (b"d/f", b"d//x", b"new/")
 
@@ -101,6 +101,71 @@ def test_applying_a_conflict_keeps_the_versions_of_both_sites(versioning, whole)
             current, *older = await site_b.etags(key)
             assert current == "a2"
             assert sorted(older) == (["a1", "b1", "b2", "common"] if versioning else [])
+
+    with_sites(scenario)
+
+
+async def all_etags(site: Site, key: bytes) -> set[str]:
+    """Return the ETags of all versions of a key, which may have no current one."""
+    if await site.tree.lookup(site.bucket, key) is not None:
+        return set(await site.etags(key))
+    history = await site.versions.of(site.bucket, key)
+    return {version.metadata.etag for version in history if not version.metadata.deleted}
+
+
+def test_applying_the_state_of_a_reverted_primary_deletes_no_version() -> None:
+    later = (b"d/f", b"d//x", b"unseen/deep/f")
+
+    async def scenario(sites: Sites) -> None:
+        ino = (await sites.first.make_directories("/b")).ino
+        first = Site(sites.first, ino)
+        await write_setting(sites.first, first.bucket, "versioning", ENABLED)
+        for key in KEYS[:2]:
+            await first.put(key, "1")
+        await sites.diverge()
+        site_b = Site(sites.b, ino)
+        await site_b.put(b"single/f", "2")
+        await edit(sites.b, {"/b/plain/f": "no version"})
+        for text in "234":
+            if text == "4":  # the common snapshot is newer than the old primary
+                slot = await sites.take("newer", ROOT_INO)
+            await trio.sleep(1)
+            for key in later:
+                await site_b.put(key, text)
+        sites.slot = slot
+        await Site(sites.a, ino).put(b"d/f", "reverted")
+        listed = await sites.merge(Options(merge=False, trusted=False))
+        assert b"/b/plain" in listed
+        await sites.apply(b"/b")
+        assert await all_etags(site_b, b"d/f") == {*"1234", "reverted"}
+        assert await all_etags(site_b, b"d//x") == {*"1234"}
+        assert await all_etags(site_b, b"unseen/deep/f") == {*"234"}
+        assert await all_etags(site_b, b"single/f") == {"2"}
+        current = [await site_b.tree.lookup(site_b.bucket, key) for key in (*later, b"plain/f")]
+        assert [entry is not None for entry in current] == [True, True, False, False]
+        assert await sites.b.read_file("/b/d/f") == b"reverted"
+
+    with_sites(scenario)
+
+
+def test_an_applied_deletion_of_versions_spares_those_of_the_promoted_site() -> None:
+    async def scenario(sites: Sites) -> None:
+        ino = (await sites.first.make_directories("/b")).ino
+        first = Site(sites.first, ino)
+        await write_setting(sites.first, first.bucket, "versioning", ENABLED)
+        for text in ("deleted", "common"):
+            await first.put(b"k", text)
+        await sites.diverge()
+        site_a, site_b = Site(sites.a, ino), Site(sites.b, ino)
+        (oldest,) = await site_a.versions.of(site_a.bucket, b"k")
+        await site_a.versions.remove_version(site_a.bucket, b"k", oldest.id)
+        await sites.a.sync()
+        for text in ("b1", "b2"):
+            await trio.sleep(1)
+            await site_b.put(b"k", text)
+        assert await sites.merge()
+        await sites.apply(b"/b")
+        assert await site_b.etags(b"k") == ["b2", "b1", "common"]
 
     with_sites(scenario)
 

@@ -60,6 +60,8 @@ class Sites:
 
     a: Files
     b: Files
+    slot = SLOT
+    """The common snapshot. A later one makes `a` a site that has gone back."""
 
     def __init__(self, left: World, right: World, first: Files) -> None:
         self.left, self.right, self.first = left, right, first
@@ -78,7 +80,7 @@ class Sites:
             classes=ClassMerge(None, None, None, None),  # these trees have no classes
             there=self.a,
             here=here,
-            slot=SLOT,
+            slot=self.slot,
             mark=MARK,
             note=lambda _text: None,
             pace=pace,
@@ -100,7 +102,7 @@ class Sites:
         """
         aside = SetAside(self.b, MARK)
         kept = next(item for item in self.right.snapshots if item.name == SNAPSHOTS.old_primary)
-        common = Tree.of_snapshot(self.b, SLOT)
+        common = Tree.of_snapshot(self.b, self.slot)
         done = await resolving.apply(
             aside,
             [item for item in await aside.entries() if is_within(item.path, {path})],
