@@ -234,8 +234,9 @@ class Failover:
                 if not accept_loss or not current.moment:
                     raise self._warning(current, error) from error
                 lost_ms = self._replica.now_ms() - current.moment_ms
-                await self._remember_settings(current.term + 1)
-                await self._site_state.promote(current, current.term + 1, alone=True)
+                term = self._site_state.next_term(current.term)
+                await self._remember_settings(term)
+                await self._site_state.promote(current, term, alone=True)
             else:
                 await self._site_state.open()
         return admin.FailoverResult(name=name, lost_ms=lost_ms, peer=current.peer)
@@ -281,7 +282,7 @@ class Failover:
                     f"cannot read; run cfs admin repair at {remote.name}, or cfs failover {name} "
                     f"--accept-loss at {name}"
                 )
-            term = max(current.term, remote.term) + 1
+            term = self._site_state.next_term(max(current.term, remote.term))
             last: RecoveryPoint = await link.call(SITE_YIELD, Demote(term=term), timeout_s=YIELD_S)
         elif remote.term > current.term:  # the other site stopped for an interrupted failover
             term = remote.term
@@ -293,7 +294,8 @@ class Failover:
                 cause = lost_promotion(name, remote.name)  # it has followed this site since
                 raise UnsafeFailover(f"cannot fail over: {cause}") from error
         else:  # this site stopped for a failover that never finished
-            await self._site_state.promote(current, current.term + 1, alone=False)
+            term = self._site_state.next_term(current.term)
+            await self._site_state.promote(current, term, alone=False)
             return
         published = await self._fetch(link, last, accept_loss=accept_loss)
         remote = await link.call(SITE_STATE, GetSite(), timeout_s=PEER_TIMEOUT_S)

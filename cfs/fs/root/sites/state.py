@@ -14,12 +14,15 @@ record of a primary opens the shards again.
 
 from __future__ import annotations
 
+import itertools
+import re
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
 
 import msgspec
 import trio
 
+from cfs.core.api.snapshots import FAILBACK_PREFIX
 from cfs.core.errors import CfsError, Retryable
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import commands as shard_commands
@@ -34,6 +37,7 @@ from cfs.fs.root.sites import event_texts as texts
 from cfs.net.log import LOG
 
 COMMAND_S = 15.0
+_OF_TERM = re.compile(f"(?:last-common-|{FAILBACK_PREFIX})([0-9]+)")
 
 
 class SiteState:
@@ -91,6 +95,15 @@ class SiteState:
             with suppress(CfsError):  # the change is committed, so the caller must continue
                 await self._announce(event)
         return record
+
+    def next_term(self, term: int) -> int:
+        """Return the first term after `term` that is not in the name of a failback's snapshot.
+
+        Terms start again with a new secondary, and a failback trusts the snapshots of its term.
+        """
+        names = (_OF_TERM.match(each.name) for each in snapshots.ready(self._replica.state))
+        used = {int(name[1]) for name in names if name}
+        return next(later for later in itertools.count(term + 1) if later not in used)
 
     async def promote(self, was: SiteRecord, term: int, *, alone: bool) -> SiteRecord:
         """Promote this site to primary.

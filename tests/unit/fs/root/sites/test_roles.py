@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.site import BecomeSecondary, Demote, Introduce
+from cfs.core.api.snapshots import Snapshot
 from cfs.core.errors import CfsError, NoSpace, Refused, Retryable, Unavailable
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import commands as shard_commands
@@ -940,6 +941,32 @@ def test_a_failover_gets_a_higher_term_than_an_earlier_undone_one() -> None:
         assert b.site_state.record.term > a.site_state.record.term  # type: ignore[union-attr]
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@pytest.mark.parametrize("is_forced", [False, True])
+@pytest.mark.parametrize(
+    ("names", "term"),
+    [(["last-common-2", "failback-3-a"], 4), (["last-common-20", "daily-2", "failback-a"], 2)],
+)
+def test_a_failover_skips_the_terms_of_an_earlier_pair_s_snapshots(names, term, is_forced) -> None:
+    async def story() -> None:
+        a, b = await pair(Faults())
+        for epoch, name in enumerate(names, 1):
+            snapshot = Snapshot(epoch=epoch, name=name, scope=1, path="/", created_ms=0)
+            record = records.SnapshotRecord(snapshot=snapshot, phase=records.SnapshotPhase.READY)
+            key = records.number_key(records.SNAPSHOT_PREFIX, epoch)
+            for site in (a, b):
+                site.state.put(key, records.encode(record))
+        if is_forced:
+            a.call = b.call = _down
+        await take_over(b, accept_loss=is_forced)
+        assert b.site_state.record.term == term
+        if is_forced:
+            assert b.site_state.record.common == 7  # a new snapshot
+        else:
+            await settle(b, a)
+
+    run(story)
 
 
 def _by(site: Site) -> Any:
