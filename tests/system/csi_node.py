@@ -90,7 +90,10 @@ class Node:
 
     def container_of(self, host):
         """Return the pids of a host, its daemons and its keepers."""
-        names = {fd.resolve().name for fd in Path(f"/proc/{host.pid}/fd").iterdir()}
+        names = set()
+        for fd in Path(f"/proc/{host.pid}/fd").iterdir():
+            with contextlib.suppress(FileNotFoundError):  # it was closed since the listing
+                names.add(fd.readlink().name)
         children = (pid for pid in self.own_processes() if self.host_of(pid) in names)
         return [host.pid, *children]
 
