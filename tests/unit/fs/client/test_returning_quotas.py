@@ -15,6 +15,7 @@ from cfs.core.errors import FsError
 from cfs.core.meta import commands, read
 from cfs.core.meta.quota_commands import Cap
 from cfs.fs.client.files import Files
+from cfs.fs.meta.leases import early_losses
 from tests.unit.fs.client.test_quotas import ALICE, MIB, ExhaustedRoot, limit
 from tests.unit.fs.client.world import World, run
 
@@ -207,4 +208,23 @@ def test_a_lease_that_was_revoked_before_an_upgrade_earns_credit(*, has_election
         sessions = read.sessions(world.services[world.shared.leader].shard_leader(0).group.state)
         assert sum(bool(session.first_loss) for session in sessions.values()) == 1
 
+    run(scenario, seeds=1, level=levels.RETURNING_CLIENTS - 1)
+
+
+@pytest.mark.old_level
+def test_only_the_latest_early_losses_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(world: World) -> None:
+        a, b = await clients(world)
+        inos = [(await a.write_file(f"/{name}", b"s", sync=True)).ino for name in "xyz"]
+        for ino in inos:
+            await a.write(await a.open(ino, os.O_WRONLY), 1, b"unsynced")
+        world.cut.add("a")
+        for ino in inos:
+            await b.getattr(ino)
+        losses = world.services[world.shared.leader].shard_leader(0)._early_losses._losses
+        assert len(losses) == 2
+        assert inos[-1] in {ino for _, ino in losses}
+        world.cut.clear()
+
+    monkeypatch.setattr(early_losses, "LOSSES_MAX", 2)
     run(scenario, seeds=1, level=levels.RETURNING_CLIENTS - 1)

@@ -28,7 +28,7 @@ from cfs.fs.gateway.s3.protocol.request import S3Request
 
 SAMPLES_MAX = 10_000
 """The most keys that are judged for one request, which limits its CPU time."""
-_VERSION = "s3:versionid"
+_ID_CONDITION = "s3:versionid"
 _ANY = "*"
 """Stands for any text in a sample: in a key, only a wildcard matches it."""
 _LONG = _ANY * 1024
@@ -85,7 +85,7 @@ class _Author:
         for statement in self._statements(general.actions):
             versions = [any_version]
             for condition in statement.conditions:
-                if any_version and condition.key == _VERSION:
+                if any_version and condition.key == _ID_CONDITION:
                     versions += condition.operands
             if statement.allows != statement.not_resources:  # any refusal is outside its patterns
                 rests = [] if statement.allows else [_LONG]
@@ -152,4 +152,4 @@ class _Author:
         return AccessRequest(self._request.user, key.encode(), action, values, True, version)
 
     def _value(self, version: str, name: str) -> str | Deferred | None:
-        return (version or None) if name == _VERSION else value_of(self._request, name)
+        return (version or None) if name == _ID_CONDITION else value_of(self._request, name)

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from cfs.core.api.s3_users import Policy
 from cfs.core.ids import ROOT_INO
+from cfs.fs.gateway.s3.api import bucket_operations
 from cfs.fs.gateway.s3.auth import grants
 from cfs.fs.gateway.s3.objects.writing import SMALL_BYTES, Writer
 from cfs.net.http.message import BytesBody, Request
@@ -200,8 +201,9 @@ def test_a_slow_copy_is_admitted_again(sts, monkeypatch, operation, how):
     assert outcome(call, **copy, CopySource=f"{bucket}/source") == CHANGES[how]
 
 
-@pytest.mark.parametrize("is_late", [False, True])
-def test_a_small_put_is_admitted_once_unless_it_waits_for_its_body(sts, monkeypatch, is_late):
+@pytest.mark.parametrize(("is_late", "is_large"), [(False, False), (True, False), (False, True)])
+def test_a_put_is_admitted_once_unless_it_is_late_or_large(sts, monkeypatch, is_late, is_large):
+    monkeypatch.setattr(bucket_operations, "PROMPT_BYTES_MAX", len(b"new") - is_large)
     sts.set()
     bucket, authorization = sts.bucket(), sts.served.gateway.buckets._authorization
     _, url, headers, body = signed(sts.client(ANN), "PUT", f"{bucket}/k", b"new")
@@ -220,4 +222,4 @@ def test_a_small_put_is_admitted_once_unless_it_waits_for_its_body(sts, monkeypa
     with socket.create_connection((parts.hostname, parts.port), timeout=30) as client:
         client.sendall("\r\n".join(lines).encode() + (b"" if is_late else body))
         assert client.recv(100).startswith(b"HTTP/1.1 200")
-    assert admissions.call_count == 1 + is_late
+    assert admissions.call_count == 1 + (is_late or is_large)
