@@ -138,6 +138,13 @@ class Session:
         """Return the last sign of life. On a slow link, renewals wait behind a large request."""
         return max(self.renewed_at, self.peer.trickled_at)
 
+    def is_gone(self) -> bool:
+        """Return whether the client's process is known to have ended.
+
+        A proxy closes its connections when a link fails, so that proves nothing of a mount.
+        """
+        return self.doomed or (self.peer.hung_up_at < math.inf and not self.restarts)
+
     def trusted_until(self) -> float:
         """Return the trio time by which the client has stopped trusting its leases."""
         return self.renewed_at + (TERM_MS + MARGIN_MS) / 1000

@@ -145,14 +145,9 @@ class Silences:
         return self._silent_s(session, record) >= self._silent_session_s()
 
     def _has_nothing_to_lose(self, session: int, record: records.Session) -> bool:
-        """Return whether a session keeps no changes, or its process is known to be gone.
-
-        A proxy closes its connections when a link fails, so that proves nothing of a mount.
-        """
+        """Return whether a session keeps no changes, or its process is known to be gone."""
         entry = self._table.sessions.get(session)
-        if entry is not None and (
-            entry.doomed or (entry.peer.hung_up_at < math.inf and not entry.restarts)
-        ):
+        if entry is not None and entry.is_gone():
             return True
         return record.no_grace or self._revocations.is_succeeded(session)
 

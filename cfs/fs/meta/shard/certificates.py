@@ -7,8 +7,6 @@ connection. The root leader decides which of them are outdated.
 
 from __future__ import annotations
 
-import math
-
 from cfs.core.api.session import ShownCertificate
 from cfs.core.meta import read
 from cfs.fs.meta.shard.leader import ShardLeader
@@ -19,12 +17,8 @@ def shown(leader: ShardLeader) -> tuple[ShownCertificate, ...]:
     rows = []
     for session, record in read.sessions(leader.group.state).items():
         entry = leader.table.sessions.get(session)
-        if entry is None:
-            serial, is_gone = 0, False
-        else:
-            serial = entry.serial or entry.peer.serial
-            # A proxy closes its connections when a link fails, so that proves nothing of a mount.
-            is_gone = entry.doomed or (entry.peer.hung_up_at < math.inf and not entry.restarts)
+        serial = 0 if entry is None else entry.serial or entry.peer.serial
+        is_gone = entry is not None and entry.is_gone()
         if record.open and not is_gone and not leader.revocations.is_succeeded(session):
             rows.append(ShownCertificate(session=session, name=record.name, serial=serial))
     return tuple(rows)
