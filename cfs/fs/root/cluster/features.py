@@ -56,9 +56,7 @@ class Cluster:
         )
         audit, hold = AuditLog(replica), RestoreHold(replica, detector.newest_epoch)
         self.rollouts = Rollouts(replica, runtime.jobs, status.build, audit, problem_kinds)
-        upgrade = Upgrade(
-            replica, status.nodes, self.rollouts.in_progress, runtime.shards, runtime.all_shards
-        )
+        upgrade = Upgrade(replica, status.nodes, self.rollouts.in_progress, runtime.all_shards)
         self.audit = audit
         clock = ClusterClock(replica, runtime.time)
         maintenance = Maintenance(
@@ -129,7 +127,7 @@ def _keys(runtime: Runtime) -> Feature:
         threads=runtime.threads,
         mirror_files=runtime.mirror.send_files,
     )
-    check = partial(check_clients, replica, runtime.shards, runtime.all_shards)
+    check = partial(check_clients, replica, runtime.all_shards)
     rotation = RotationCommands(replica=replica, vault=vault, clock=clock, check_clients=check)
     return Feature(
         commands={

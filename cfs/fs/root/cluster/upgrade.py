@@ -16,24 +16,19 @@ from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.admin import UpgradeProgress
 from cfs.core.api.cluster import NodeState
-from cfs.core.api.methods import META_SILENT
 from cfs.core.api.root import NodeStatus
-from cfs.core.api.session import GetSilentSessions
-from cfs.core.errors import CfsError, Refused, Retryable
-from cfs.core.ids import ShardId, group_of
+from cfs.core.errors import Refused, Retryable
 from cfs.core.root import commands, records
 from cfs.fs.root.cluster import kinds
 from cfs.fs.root.runtime.all_shards import AllShards
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
-from cfs.fs.root.runtime.sweep import Shards
 from cfs.net.periodic import run_periodically
 from cfs.net.workers import Worker
 
 POLL_S = 1.0
 HEARTBEAT_AGE_S_MAX = 3.0
-SHARD_TIMEOUT_S = 3.0
 QUIET_MS = 86_400_000
 MOUNTS_MAX = 8
 """Maximum number of older mounts in a metadata node's heartbeat, and of silent ones in a status."""
@@ -131,10 +126,8 @@ class Upgrade:
         replica: RootReplica,
         nodes: Callable[[], Iterable[NodeStatus]],
         rollout: Callable[[], records.JobRecord | None],
-        shards: Shards,
         all_shards: AllShards,
     ) -> None:
-        self._shards = shards
         self._all_shards = all_shards
         self._rollout = rollout
         self.worker = Worker("level")
@@ -180,20 +173,13 @@ class Upgrade:
         sessions: dict[int, str] = {}
         connected: set[str] = set()
         unanswered: list[int] = []
-
-        async def ask(shard: ShardId) -> None:
-            request = GetSilentSessions(shard=shard)
-            try:
-                reply = await self._shards.call(
-                    group_of(shard), META_SILENT, request, timeout_s=SHARD_TIMEOUT_S
-                )
-                sessions.update(reply.maybe_older)
-                connected.update(reply.maybe_older[session] for session in reply.connected)
-            except CfsError:
-                unanswered.append(shard)
-
         if self.upgrade_status().level < levels.newest():
-            await self._all_shards.each(ask)
+            for shard, reply in (await self._all_shards.sessions()).items():
+                if reply is None:
+                    unanswered.append(shard)
+                else:
+                    sessions.update(reply.maybe_older)
+                    connected.update(reply.maybe_older[session] for session in reply.connected)
         status = self.upgrade_status()
         others = sorted(connected.difference(status.mounts, status.older))[:MOUNTS_MAX]
         status = replace(status, mounts=(*status.mounts, *others))

@@ -11,8 +11,8 @@ from functools import partial
 from typing import Any
 
 from cfs.core.api.meta import StatFs
-from cfs.core.api.methods import META_SNAPSHOT, META_STATFS
-from cfs.core.api.session import KeptSpace
+from cfs.core.api.methods import META_SILENT, META_SNAPSHOT, META_STATFS
+from cfs.core.api.session import GetSilentSessions, KeptSpace, SilentSessions
 from cfs.core.api.snapshots import EVERYTHING, Coverage, RunStage, Stage
 from cfs.core.errors import CfsError
 from cfs.core.ids import ShardId, group_of
@@ -24,6 +24,7 @@ from cfs.net.tasks import run_all
 
 CONCURRENCY = 64
 KEPT_TIMEOUT_S = 2.0
+SESSIONS_TIMEOUT_S = 3.0
 
 
 class AllShards:
@@ -58,6 +59,26 @@ class AllShards:
 
         await self.each(ask)
         return kept
+
+    async def sessions(
+        self, *, with_certificates: bool = False
+    ) -> dict[ShardId, SilentSessions | None]:
+        """Return each shard's report on its sessions, or None if it does not answer."""
+        replies: dict[ShardId, SilentSessions | None] = {}
+
+        async def ask(shard: ShardId) -> None:
+            request = GetSilentSessions(shard=shard, with_certificates=with_certificates)
+            try:
+                reply = await self._shards.call(
+                    group_of(shard), META_SILENT, request, timeout_s=SESSIONS_TIMEOUT_S
+                )
+            except CfsError:
+                replies[shard] = None
+            else:
+                replies[shard] = reply
+
+        await self.each(ask)
+        return replies
 
     async def command(self, command: shard_commands.Command, *, timeout_s: float) -> None:
         """Apply a command on every metadata shard."""

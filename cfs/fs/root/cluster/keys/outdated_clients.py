@@ -9,39 +9,25 @@ Nodes are left to the command `RotateAuthority`. A member without a session has 
 
 from __future__ import annotations
 
-from cfs.core.api.methods import META_SILENT
-from cfs.core.api.session import GetSilentSessions, ShownCertificate
-from cfs.core.errors import CfsError, Refused
-from cfs.core.ids import ShardId, group_of
+from cfs.core.api.session import ShownCertificate
+from cfs.core.errors import Refused
 from cfs.fs.root.cluster.keys import admission
 from cfs.fs.root.runtime.all_shards import AllShards
 from cfs.fs.root.runtime.replica import RootReplica
-from cfs.fs.root.runtime.sweep import Shards
 
-SHARD_TIMEOUT_S = 3.0
 NAMED_MAX = 16
 """The most clients that a refusal names."""
 
 
-async def check_clients(replica: RootReplica, shards: Shards, all_shards: AllShards) -> None:
+async def check_clients(replica: RootReplica, all_shards: AllShards) -> None:
     """Raise Refused unless every open session has shown a certificate of the current CA version."""
     rows: list[ShownCertificate] = []
     unknown: list[int] = []
-
-    async def ask(shard: ShardId) -> None:
-        request = GetSilentSessions(shard=shard, with_certificates=True)
-        try:
-            reply = await shards.call(
-                group_of(shard), META_SILENT, request, timeout_s=SHARD_TIMEOUT_S
-            )
-        except CfsError:
-            reply = None
+    for shard, reply in (await all_shards.sessions(with_certificates=True)).items():
         if reply is None or reply.certificates is None:
             unknown.append(shard)
         else:
             rows.extend(reply.certificates)
-
-    await all_shards.each(ask)
     names = [f"{name} (session {s})" for s, name in sorted(_outdated(replica, rows).items())]
     names += (f"any of shard {s} (its leader is down or outdated)" for s in sorted(unknown))
     if len(names) > NAMED_MAX:
