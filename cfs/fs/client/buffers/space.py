@@ -20,6 +20,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api import meta, root
+from cfs.core.api.cluster import StorageClass
 from cfs.core.api.methods import ROOT_SPACE, ROOT_STATUS
 from cfs.core.errors import CfsError, DeadlineExceeded
 from cfs.core.ids import ROOT_GROUP
@@ -108,6 +109,7 @@ class Space:
         self._lock = trio.Lock()
         self._capacity = Capacity()
         self._classes: dict[str, root.ClassSpace] = {}
+        self._classes_at_request: tuple[StorageClass, ...] = ()
         self._full_until: dict[str, float] = {}
         self._nursery: trio.Nursery | None = None
         self._stored: deque[tuple[float, int]] = deque()
@@ -200,10 +202,13 @@ class Space:
     async def totals(self) -> Totals:
         """Return the cluster's space statistics.
 
-        They are at most 1 s old unless the root group is unreachable.
+        Unless the root group is unreachable, they are at most 1 s old, and newer than the last
+        change of the storage classes.
         """
         async with self._lock:
-            if trio.current_time() < self._seen_at + self._limits.space_age_s:
+            classes = self._router.cluster_map().classes
+            is_recent = trio.current_time() < self._seen_at + self._limits.space_age_s
+            if is_recent and classes == self._classes_at_request:
                 return self._totals
             timeout_s = self._limits.call_s if self._seen_at == -math.inf else 5.0
             requested_at = trio.current_time()
@@ -232,6 +237,7 @@ class Space:
                     self._sampled_at = (
                         requested_at  # a lower bound: the reply may have been delayed
                     )
+            self._classes_at_request = classes
             if self._totals.known:
                 self._seen_at = trio.current_time()
             return self._totals

@@ -6,7 +6,7 @@ import trio.testing
 
 from cfs.core import levels
 from cfs.core.api import root
-from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role
+from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role, StorageClass
 from cfs.core.api.store import DiskStat, StoreStat
 from cfs.core.errors import DeadlineExceeded
 from cfs.core.place.capacity import REMAINDER_BYTES, Capacity
@@ -30,9 +30,13 @@ class Root:
         self.free = free
         self.states = states or {}
         self.devices = devices
+        self.classes = ()
 
     def level(self):
         return self.feature_level
+
+    def cluster_map(self):
+        return self._status().map
 
     async def call(self, _group, method, _request, *, deadline):
         status = self._status()
@@ -64,7 +68,8 @@ class Root:
             key_version=1,
             nodes=nodes,
             groups=(),
-            placement=(tuple(ids),),
+            placement=(tuple(ids),) * (1 + len(self.classes)),
+            classes=self.classes,
             level=levels.newest(),
         )
         return root.Status(
@@ -236,3 +241,20 @@ def test_statistics_admit_writes_for_longer_only_if_they_show_vast_space(free, f
         assert not space.admits(MIB)
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_a_new_storage_class_has_its_own_space_at_once():
+    async def main():
+        leader = Root([300 * MIB] * 3)
+        space = Space(leader, Buffer(1 << 40), LIMITS)
+        await space.totals()
+        copies = Profile(data=1, parity=2)
+        leader.classes = (StorageClass(number=1, name="safe", disks="", profile=copies),)
+        await space.totals()
+        assert space.of_class("safe").free == 300 * MIB
+        assert space.of_class("").free == 600 * MIB
+
+        leader.free = [0] * 3
+        assert (await space.totals()).free == 600 * MIB, "the statistics are cached again"
+
+    run(main)

@@ -7,10 +7,11 @@ import pytest
 import trio
 
 from cfs.core.api import meta, root
+from cfs.core.api.cluster import Profile, StorageClass
 from cfs.core.api.store import StoreStat
 from cfs.core.errors import NotLeader
 from cfs.core.place.capacity import Capacity
-from cfs.core.root import commands
+from cfs.core.root import commands, records
 from cfs.fs.membership.map_delta import STEPS_MAX, apply_delta
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster.health.status import SPACE_AGE_S
@@ -82,5 +83,22 @@ def test_free_space_agrees_with_the_status_and_is_cached_briefly(tmp_path):
         await c.host.groups[0].transfer(9)
         with pytest.raises(NotLeader):
             await c.call("root.space", meta.Empty())
+
+    run(tmp_path, scenario)
+
+
+def test_cached_free_space_does_not_hide_a_new_storage_class(tmp_path):
+    async def scenario(c):
+        await Rig(c).fill(3, 1)
+        assert (await c.call("root.space", meta.Empty())).classes == ()
+        await c.replica.propose(
+            commands.AddClass(
+                placement_epoch=records.get_counters(c.replica.state).placement_epoch,
+                storage_class=StorageClass(number=0, name="safe", disks="", profile=Profile(1, 2)),
+                lists=c.view.map.placement,
+            )
+        )
+        space = await c.call("root.space", meta.Empty())
+        assert [each.name for each in space.classes] == ["safe"]
 
     run(tmp_path, scenario)

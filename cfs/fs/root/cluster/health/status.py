@@ -266,10 +266,12 @@ class StatusBuilder:
         return notes + conditions.unapplied_keys(nodes)
 
     def cached_space(self) -> root.FreeSpace | None:
-        """Return the cluster's free space if it was computed recently."""
+        """Return the cluster's free space if it was computed recently, for the same classes."""
         if self._space is None:
             return None
         computed_at, space = self._space
+        if [each.name for each in space.classes] != [each.name for each in self._view.map.classes]:
+            return None
         age_s = trio.current_time() - computed_at
         if age_s >= max(SPACE_AGE_S, SPACE_AGE_PER_NODE_S * len(self._view.map.nodes)):
             return None
