@@ -100,6 +100,8 @@ smb share add answers MOUNT/tree
 gateway address add 192.0.2.10
 s3 bucket create empty --user 65534
 s3 target add answers RECEIVER
+s3 policy set answers BESIDE/policy.json
+s3 user add ann --policy readonly
 oidc provider set answers --issuer RECEIVER --client-id cfs
 
 admin token list
@@ -126,6 +128,10 @@ s3 origins https://app.example.com
 s3 bucket show empty
 s3 target test answers
 s3 target list
+s3 group add staff ann
+s3 policy attach answers --user ann
+s3 policy show answers
+s3 key create --user ann
 s3 key revoke-temporary
 oidc provider list
 oidc rule add answers --provider answers --claim groups=staff --role viewer
@@ -137,23 +143,35 @@ smb share remove answers
 gateway address remove 192.0.2.10
 s3 bucket delete empty
 s3 target set answers --url RECEIVER
+s3 user list
+s3 group list
+s3 policy list
+s3 key set ACCESS --valid 90d
 oidc rule list
 
 backup restore BESIDE/files --path /tree/large --to /large
 volume create answers
 s3 target remove answers
+s3 user disable ann
+s3 group disable staff
 oidc rule remove answers
 
 backup release BESIDE/files --backup 1
 volume set answers --operations 100
 volume list
+s3 user enable ann
+s3 group enable staff
 oidc provider remove answers
 
 backup forget BESIDE/files
 volume remove answers --yes
+s3 policy detach answers --user ann
+s3 group remove staff ann
 
 admin shards set 9
 node processes meta1 1
+s3 policy remove answers
+s3 user remove ann
 console
 """
 """The `cfs` commands that are run to check the compatibility of their JSON output.
@@ -303,6 +321,9 @@ def test_json_output_keeps_all_published_fields(cluster, tmp_path):
         cfs("sync", tree)
     for name in ("one", "two", "three"):
         (tree / name).write_text(name)
+    statement = {"Effect": "Allow", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::answers/*"}
+    policy = {"Version": "2012-10-17", "Statement": [statement]}
+    (tmp_path / "policy.json").write_text(json.dumps(policy))
     runner.run_all(SETUP)
     for name in ("one", "two", "three"):
         (tree / name).unlink()
