@@ -99,9 +99,9 @@ acceptance: acceptance-tools
 rotation: $(if $(filter 0,$(MINUTES)),,rotation-tools)
 	$(BIN)/python -m tools.acceptance.rotation --minutes $(MINUTES) $(PARTS)
 
-rotation-tools: acceptance-tools
+rotation-tools: acceptance-tools $(if $(filter providers,$(or $(PARTS),providers)),keycloak)
 	@$(if $(filter kubernetes,$(or $(PARTS),kubernetes)),sh tests/kubernetes/install.sh)
-	@$(if $(filter providers,$(or $(PARTS),providers)),sh tests/kubernetes/install.sh api && $(MAKE) --silent keycloak)
+	@$(if $(filter providers,$(or $(PARTS),providers)),sh tests/kubernetes/install.sh api)
 
 # The systemd units, fstab and upgrades under real systemd, in containers: see tests/README.md.
 guests: setup

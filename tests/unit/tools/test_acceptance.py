@@ -472,9 +472,11 @@ def test_printing_the_results_of_the_rotation_installs_nothing():
     assert steps("--always-make", "MINUTES=0") == [
         ".venv/bin/python -m tools.acceptance.rotation --minutes 0"
     ]
-    assert "sh tests/kubernetes/install.sh" in steps(
-        "--assume-old=acceptance-tools", "MAKE=true", "MINUTES=10"
-    )
+    installing = steps("--assume-old=acceptance-tools", "--assume-old=keycloak", "MINUTES=10")
+    assert installing[:-1] == [
+        "sh tests/kubernetes/install.sh",
+        "sh tests/kubernetes/install.sh api",
+    ]
 
 
 def test_concurrent_attempts_and_pauses_do_not_add_to_the_time(tmp_path):
