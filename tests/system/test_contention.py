@@ -12,7 +12,7 @@ import pytest
 
 from cfs.cli.bench_mount import BenchMount
 from cfs.fs.readiness.benchmark import Options
-from cfs.fs.readiness.sharing_workloads import WORKLOADS, handoff
+from cfs.fs.readiness.sharing_workloads import WORKLOADS, dataset_read, handoff
 from tests.system.cluster import cfs, until
 from tests.system.console import chromium, show, sign_in_link, visit
 
@@ -33,27 +33,54 @@ def test_bench_counts_the_cost_of_sharing(pair):
     assert results["watched_spool"]["watcher"]["entries"] > 100
     handoff = results["handoff"]["cost"]
     assert min(handoff["rpcs"], handoff["commits"]) >= 1, "each file reaches the other mount"
-    dataset = results["dataset_read"]["cost"]
-    assert dataset["rpcs"] < 1.7, "a lookup brings the layout"
-    assert dataset["commits"] < 0.5, "finished files are released together"
     assert results["locked_counter"]["cost"]["recalls"] > 0
     assert results["dataset_write"]["cost"]["recalls"] < 0.1, "nothing is shared"
     assert not list(pair[1].glob("cfs-bench-*"))
 
 
+def cost_of(pair, work):
+    """Return the requests of both mounts and the commits of the cluster during some work."""
+    mounts = [BenchMount(mount) for mount in pair]
+    before = [mount.settle() for mount in mounts]
+    work()
+    after = [mount.settle() for mount in mounts]
+    rpcs = [sum(sum(one.requests.values()) for one in counts) for counts in (before, after)]
+    return rpcs[1] - rpcs[0], after[0].commits - before[0].commits
+
+
+def cost_of_dataset(pair, files):
+    """Return the requests and commits for each file, when one mount reads the other's new files."""
+    views = [mount / f"dataset-{files}" for mount in pair]
+    views[0].mkdir()
+    plan = dataset_read(views, Options(blocks=1, files=files, seconds=1, jobs=1))
+    with ThreadPoolExecutor(len(plan.participants)) as loaders:
+        steps = [loader.steps for loader in plan.participants]
+        rpcs, commits = cost_of(pair, lambda: list(loaders.map(list, steps)))
+    return rpcs / files, commits / files
+
+
+@pytest.mark.acceptance
+def test_a_lookup_brings_the_layout(pair):
+    rpcs, _ = cost_of_dataset(pair, 100)
+    assert rpcs < 1.7
+
+
+@pytest.mark.acceptance
+def test_finished_files_are_released_together(pair):
+    """The first recalls and the cluster's own work take 20 to 50 commits, whatever the count."""
+    _, commits = cost_of_dataset(pair, 400)
+    assert commits < 0.25
+
+
 def test_a_handoff_takes_four_requests_and_two_commits(pair):
     """Level 6 takes eight and four. The margins are for attempts to take the delegation."""
-    mounts = [BenchMount(mount) for mount in pair]
     views = [mount / "handoffs" for mount in pair]
     views[0].mkdir()
     (publisher,) = handoff(views, Options(blocks=1, files=1, seconds=1, jobs=1)).participants
     list(islice(publisher.steps, 10))
-    before = [mount.settle() for mount in mounts]
-    list(islice(publisher.steps, 60))
-    after = [mount.settle() for mount in mounts]
-    rpcs = [sum(sum(one.requests.values()) for one in counts) for counts in (before, after)]
-    assert rpcs[1] - rpcs[0] < 60 * 6
-    assert after[0].commits - before[0].commits < 60 * 3.2
+    rpcs, commits = cost_of(pair, lambda: list(islice(publisher.steps, 60)))
+    assert rpcs < 60 * 6
+    assert commits < 60 * 3.2
 
 
 def test_bench_needs_one_directory_on_different_mounts(pair, tmp_path):
