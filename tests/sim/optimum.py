@@ -163,6 +163,8 @@ class History:
             await fill(scene, f"after{number}-", int(rng.uniform(0, 0.6) * room / FILE_BYTES))
             if rng.random() < 0.2:
                 await self._delete()
+        await at_rest(scene)  # the segments of deleted files have become garbage by then
+        await healing.status_with(scene, lambda _: not self._garbage(), 600)
         await self._compare()
         await fill(scene, "last")
         self._log(f"filled with {self._used() / MIB:.1f} MiB")
@@ -223,15 +225,13 @@ class History:
         scene, model = self._scene, self._model
         await healing.status_with(scene, lambda now: claim_of(now) == model.parity, 200)
         status = await at_rest(scene)
-        held = {segment for segment, _ in scene.entries()}
-        garbage = FILE_BYTES * len(held - truth.referenced(checks.leaders(scene.cluster)))
         best = model.optimum() - self._used()
         free = {m: {d: self._disk(m, d).usage()[1] for d in model.sizes[m]} for m in model.sizes}
         coded = Model(free, model.data, model.parity).optimum()
         sizes = [[size // MIB for size in disks.values()] for disks in model.sizes.values()]
         self._log(f"{coded / MIB:.1f} of {best / MIB:.1f} MiB are writable on {sizes}")
         headers = 0.03 * self._used() + FILE_BYTES
-        assert coded >= 0.97 * best - headers - garbage, (free, status.problems)
+        assert coded >= 0.97 * best - headers - self._garbage(), (free, status.problems)
         # The status also counts the space for replicated data, but not the ends of the disks.
         ends = {m: {d: remainder_of(s) for d, s in of.items()} for m, of in model.sizes.items()}
         whole = {m: {d: max(RESERVE, free[m][d] - ends[m][d]) for d in free[m]} for m in free}
@@ -245,6 +245,11 @@ class History:
 
     def _used(self) -> int:
         return sum(map(len, self._scene.files.values()))
+
+    def _garbage(self) -> int:
+        """Return the bytes of deleted files that the disks still hold."""
+        held = {segment for segment, _ in self._scene.entries()}
+        return FILE_BYTES * len(held - truth.referenced(checks.leaders(self._scene.cluster)))
 
     def _disk(self, name: str, disk: str) -> Any:
         machine = self._scene.cluster.machines[name]
