@@ -28,7 +28,7 @@ def pytest_configure(config: pytest.Config) -> None:
         run = msgspec.json.decode(os.environ[runner.VARIABLE], type=runner.Run)
         stopping = Stopping()
         config.pluginmanager.register(stopping)
-        config.pluginmanager.register(Recorder(config.invocation_params.dir, run, stopping))
+        config.pluginmanager.register(Recorder(config, run, stopping))
 
 
 @dataclass
@@ -47,8 +47,9 @@ class _Progress:
 class Recorder:
     """Turns the reports of a pytest session into attempts."""
 
-    def __init__(self, top: Path, run: runner.Run, stopping: Stopping) -> None:
-        self._top, self._tree, self._stopping = top, run.tree, stopping
+    def __init__(self, config: pytest.Config, run: runner.Run, stopping: Stopping) -> None:
+        top = config.invocation_params.dir
+        self._config, self._top, self._tree, self._stopping = config, top, run.tree, stopping
         self._record = Record(top, Path(run.record))
         self._targets = {parts.selection(target)[0]: target for target in run.targets}
         self._progress = {target: _Progress() for target in run.targets}
@@ -77,6 +78,9 @@ class Recorder:
         progress = self._progress[target]
         if report.failed:
             progress.failed.append(report.nodeid)
+            # pytest's own report comes only at the end, which may be more than an hour away.
+            text = f"\n{report.nodeid} failed:\n{report.longrepr}\n"
+            self._config.get_terminal_writer().write(text, flush=True)
         elif report.skipped:
             self._count_skip(progress, report)
         elif report.when == "call":

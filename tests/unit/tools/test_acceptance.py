@@ -464,6 +464,14 @@ def test_an_older_pass_in_a_later_line_hides_no_failure(checkout):
     assert "1 of 2 modules failed" in checkout.rotate(0)[-1]
 
 
+def test_a_failure_is_explained_before_the_run_ends(tmp_path, capfd, monkeypatch):
+    monkeypatch.setenv("PYTEST_XDIST_AUTO_NUM_WORKERS", "1")
+    with pytest.raises(BuildError, match="have not passed"):
+        gate.main((), Checkout(tmp_path, capfd).top)
+    during = capfd.readouterr().out.partition("= FAILURES =")[0]
+    assert 'assert os.path.exists("repaired")' in during.partition("test_repaired failed:")[2]
+
+
 def test_printing_the_results_of_the_rotation_installs_nothing():
     def steps(*words):
         command = ["make", "--dry-run", "--no-print-directory", "rotation", "PARTS=", *words]
