@@ -81,10 +81,13 @@ def test_a_directory_moves_to_its_class_and_new_files_follow(tmp_path):
         old = write(tree / "below/old")
         assert "classes" not in cluster.status()
         assert create(cluster, "safe", "any", "1+2")["changed"]
-        assert "moved 1.0 MiB" in command(cluster, "class", "assign", tree, "safe").stdout
+        # The worker's first pass follows the first class, and could do the job's work.
+        until(lambda: answer(cluster, "class", "list")["bytes"], seconds=WAIT_S, what="a census")
+        summary = command(cluster, "class", "assign", tree, "safe").stdout
         write(tree / "below/new")
         for name in ("old", "new"):
             assert held_in(cluster, tree / "below" / name) == {"safe 3 copies"}
+        assert "moved 1.0 MiB" in summary
         assert capacity(tree) == pytest.approx(capacity(cluster.mount) / 2, rel=0.1)
         kill(cluster, "storage1", "storage2")
         assert (tree / "below/old").read_bytes() == old
