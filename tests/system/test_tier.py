@@ -24,6 +24,8 @@ SMALLEST = (*SMALL, "--storage", 1, "--profile", "1+0")
 DISK_BYTES = 96 * MIB
 FILE_BYTES = 12 * MIB
 USERS = (1001, 1002)
+ROOM_BYTES = len(USERS) * FILE_BYTES + 20 * MIB
+"""The free space of a disk for its reserve, and for each user's file as a copy in an outage."""
 ANSWERS = defaultdict(list)
 
 
@@ -184,14 +186,15 @@ def kill_and_restart(cluster, *names):
 def test_a_cluster_holds_three_times_its_disks(tmp_path, server):
     files = 3 * 3 * DISK_BYTES // FILE_BYTES // len(USERS)
 
+    def have_room():
+        """Ask the disks, because the mount's `df` lags behind by a second, or two files."""
+        disks = (tmp_path / f"storage{n}.mnt" for n in (1, 2, 3))
+        return all(shutil.disk_usage(disk).free > ROOM_BYTES for disk in disks)
+
     def fill(user):
         script = f"head -c {FILE_BYTES} /dev/urandom | tee $n | md5sum | sed s/-/$n/ >> sums"
         for number in range(files):
-            until(
-                lambda: shutil.disk_usage(cluster.mount).free > 5 * FILE_BYTES,
-                seconds=120,
-                what="eviction",
-            )
+            until(have_room, seconds=120, what="eviction")
             as_user(cluster, user, f"set -eo pipefail; n={number}; {script}; sync $n sums")
             if user == USERS[0] and number in (files // 3, 2 * files // 3):
                 kill_and_restart(cluster, "storage2" if number == files // 3 else "meta1")
