@@ -7,6 +7,7 @@ import time
 
 import pytest
 
+from cfs.fs.membership.directory import NodeDirectory
 from tests.system.cluster import LENIENT, cfs, cfs_json, full, until
 from tests.system.conftest import running
 from tests.system.nodes import assert_same, copy_tree, stop, write_tree
@@ -169,6 +170,8 @@ def test_a_restore_that_has_run_is_aborted_for_an_older_backup(tmp_path):
         back_up(cluster, tmp_path / "older", "--with-key", meta)
         copy_tree({"later": b"only in the newer backup"}, cluster.mount)
         back_up(cluster, tmp_path / "newer", "--with-key", meta)
+        epoch, storage = cluster.status()["epoch"], NodeDirectory(cluster.state / "storage1")
+        until(lambda: storage.load_map().epoch >= epoch, seconds=30, what="the map arrives")
         cluster.down()
         shutil.rmtree(meta)
         options = ("--dir", meta, "--log-file", "log/node.log")
@@ -179,7 +182,7 @@ def test_a_restore_that_has_run_is_aborted_for_an_older_backup(tmp_path):
         abort = ("admin", "restore", tmp_path / "newer", "--dir", meta, "--abort")
         assert "add --accept-loss" in cfs(*abort, check=False).stderr
         cfs(*abort, "--accept-loss")
-        old_map = cluster.state / "storage1" / "before-restore"
+        old_map = storage.path / "before-restore"
         cfs("admin", "restore", tmp_path / "older", *options, "--map-from", old_map)
         cluster.up()
         assert not (cluster.mount / "later").exists()
