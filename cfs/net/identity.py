@@ -81,6 +81,9 @@ class Identity(NamedTuple):
         """Return a TLS 1.3 context that presents this identity and requires the peer's."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
+        # Otherwise OpenSSL answers a close with an alert, whose failure consumes the socket error
+        # that `hung_up` reads. Frames have lengths, so a truncation is noticed anyway.
+        context.options |= getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # since OpenSSL 3
         context.check_hostname = False  # peers are identified by the certificate's URI
         context.verify_mode = ssl.CERT_REQUIRED
         # `cfs.net.tls` checks the dates, to admit expired members and report clock skew.
