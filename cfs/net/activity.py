@@ -11,9 +11,9 @@ process gets one that is never idle.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
+from types import TracebackType
 
 import trio
 
@@ -49,15 +49,33 @@ class Activity:
             self._judged, self._idle_at = self.count, now + AWAKE_S
         return now >= self._idle_at
 
-    @contextmanager
-    def resting(self, deadline: float) -> Iterator[None]:
+    def resting(self, deadline: float) -> AbstractContextManager[None]:
         """End the block at the next event, or at the deadline."""
-        with trio.CancelScope(deadline=deadline) as scope:
-            self._resting[scope] = None
-            try:
-                yield
-            finally:
-                self._resting.pop(scope, None)
+        return _Rest(self._resting, deadline)
+
+
+class _Rest:
+    """A cancel scope that is listed as resting while its block runs.
+
+    It is no generator: in Python 3.13, one that swallows `Cancelled` leaves a reference cycle,
+    which holds the frames of the task that woke it, and so their buffers.
+    """
+
+    def __init__(self, resting: dict[trio.CancelScope, None], deadline: float) -> None:
+        self._resting = resting
+        self._scope = trio.CancelScope(deadline=deadline)
+
+    def __enter__(self) -> None:
+        self._resting[self._scope.__enter__()] = None
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> bool:
+        self._resting.pop(self._scope, None)
+        return self._scope.__exit__(kind, error, traceback)
 
 
 class _Unknown(Activity):
