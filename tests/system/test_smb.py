@@ -112,10 +112,13 @@ def test_a_create_includes_the_dos_attributes_that_samba_sets(office, user, tmp_
     (empty := tmp_path / "empty").touch()
     output = office.client(f"put {empty} {user}-file; mkdir {user}-folder", user=user)
     assert "NT_STATUS" not in output
+    # A Samba with this option makes a folder under another name, and its rename sets the ctime.
+    renames = "vfs mkdir use tmp name" in run("testparm", "-sv", os.devnull).stdout
     for kind, attributes in ("file", "A (20)"), ("folder", "D (10)"):
         found = (office.top / f"{user}-{kind}").stat()
         assert found.st_uid == USERS[user]
-        assert found.st_ctime_ns == found.st_mtime_ns, "a second commit has changed the inode"
+        if not (renames and kind == "folder"):
+            assert found.st_ctime_ns == found.st_mtime_ns, "a second commit has changed the inode"
         assert f"attributes: {attributes}" in office.client(f"allinfo {user}-{kind}")
     office.client(f"setmode {user}-file +h", user=user)
     assert "attributes: HA (22)" in office.client(f"allinfo {user}-file")

@@ -65,8 +65,9 @@ def test_a_frequent_line_reads_like_any_other_and_is_written_at_the_exit():
 
 def test_a_process_and_its_child_log_everything_and_may_open_many_files():
     program = """if True:
-        import os, resource
+        import os, resource, warnings
         from cfs.fs.node import logs, process
+        warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # since Python 3.12
         logs.FLUSH_S = 60
         logs.configure(logs.LogSection())
         resource.setrlimit(resource.RLIMIT_NOFILE, (256, 1000))
