@@ -230,6 +230,7 @@ def test_an_existing_cluster_cannot_become_a_secondary(sites, tmp_path):
 
 def test_both_sites_are_listed(sites):
     a, b = sites
+    until_seen(a, 0)  # the primary learns of a recovery point with the request for the next one
     for cluster, names in ((a, ["site-a", "site-b"]), (b, ["site-b", "site-a"])):
         result = json.loads(cfs_json("site", "list", "--dir", cluster.state / "admin").stdout)
         assert [entry["name"] for entry in result] == names
