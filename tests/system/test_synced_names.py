@@ -14,7 +14,6 @@ import tempfile
 import pytest
 
 from tests.system.cluster import cfs, keeper_pid, make_accessible, run, until
-from tests.system.nodes import runs
 
 OPTIONS = ("--newest-level", "--storage", 1)
 PYTHON = "/usr/bin/python3"
@@ -111,8 +110,6 @@ def killer(cluster, name, mount, victims):
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
         if "leaders" in victims:
-            metas = cluster.nodes("meta")
-            until(lambda: not any(runs(cluster, m) for m in metas), seconds=30, what="they exit")
             cluster.up()
 
     return now

@@ -169,6 +169,7 @@ def up(
     It prints an S3 access key. To choose that key, set CFS_S3_ACCESS_KEY and CFS_S3_SECRET_KEY.
     """
     protocols = up_gateway.protocols(nfs=nfs, smb=smb)
+    processes.wait_for_ending(state)
     key, is_restored = up_key.requested(), _is_restored(state)
     exists = (state / "admin" / FILE_NAME).exists() or is_restored
     disks, metas, storages = _with_disks(context, state, disks or [], disks_in, metas, storages)
@@ -192,8 +193,7 @@ def up(
     wanted = _plan(state, metas, storages)
 
     def start() -> None:
-        present = _present(state, wanted)
-        addresses = _addresses(state) if metrics else NoMetrics()
+        present, addresses = _present(state, wanted), _addresses(state) if metrics else NoMetrics()
         since_ms, stopped = time.time_ns() // 1_000_000, list(_missing(state, present))
         running = _start_cluster(state, wanted, present, addresses, dealt, exists=exists)
         if follow is not None and is_restored:  # only the running node can rewrite its site link

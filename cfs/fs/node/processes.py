@@ -19,10 +19,12 @@ from pathlib import Path
 
 from cfs.core.errors import CfsError, Refused
 from cfs.fs.gateway import supervisor
+from cfs.fs.gateway.fuse.kernel import signals
 
 PID_FILE = "run.pid"
 _ENDED = "ended"
 _POLL_S = 0.05
+_KILLED_S = 5.0
 _LAST_THREADS_S = 5.0
 
 
@@ -195,18 +197,35 @@ def stop(directory: Path, *, timeout_s: float) -> bool:
     pid = running(directory)
     if pid is None:
         return False
-    for number, wait_s in ((signal.SIGTERM, timeout_s), (signal.SIGKILL, 5.0)):
+    for number, wait_s in ((signal.SIGTERM, timeout_s), (signal.SIGKILL, _KILLED_S)):
         try:
             os.kill(pid, number)
         except ProcessLookupError:
             return True
-        deadline = time.monotonic() + wait_s
-        while time.monotonic() < deadline:
-            if running(directory) != pid:
-                _wait_for_last_threads(pid)
-                return True
-            time.sleep(_POLL_S)
+        if _has_exited(directory, pid, wait_s):
+            return True
     raise ProcessError(f"process {pid} on {directory} does not exit; see 'ps {pid}'")
+
+
+def wait_for_ending(state: Path) -> None:
+    """Wait for those processes of a cluster's directory that have been killed or are exiting.
+
+    An exit takes as long as the current disk I/O, so the wait is limited for a disk that hangs.
+    """
+    for directory in (file.parent for file in state.glob(f"*/{PID_FILE}")):
+        if (pid := running(directory)) is not None and signals.is_ending(pid):
+            _has_exited(directory, pid, _KILLED_S)
+
+
+def _has_exited(directory: Path, pid: int, wait_s: float) -> bool:
+    """Wait up to `wait_s` for a directory's process to exit, and return whether it has."""
+    deadline = time.monotonic() + wait_s
+    while time.monotonic() < deadline:
+        if running(directory) != pid:
+            _wait_for_last_threads(pid)
+            return True
+        time.sleep(_POLL_S)
+    return False
 
 
 def _wait_for_last_threads(pid: int) -> None:

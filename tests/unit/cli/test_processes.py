@@ -1,5 +1,6 @@
 import fcntl
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -48,6 +49,29 @@ def test_an_unreadable_pid_file_falls_back_to_the_command_line(tmp_path, sleeper
     (tmp_path / processes.PID_FILE).write_text("")
     assert processes.running(tmp_path) == sleeper.pid
     assert processes.stop(tmp_path, timeout_s=5)
+
+
+def test_a_process_that_has_just_been_killed_is_awaited(tmp_path):
+    script = "memory = b'x' * (256 << 20); print(flush=True); input()"  # its release takes time
+    words = [sys.executable, "-c", script]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        (node := tmp_path / "meta1").mkdir()
+        processes.claim(node, process.pid)
+        process.kill()
+        processes.wait_for_ending(tmp_path)
+        assert processes.running(node) is None
+
+
+def test_a_process_with_another_pending_signal_is_not_awaited(tmp_path, sleeper, monkeypatch):
+    (node := tmp_path / "meta1").mkdir()
+    processes.claim(node, sleeper.pid)
+    sleeper.send_signal(signal.SIGSTOP)
+    os.waitid(os.P_PID, sleeper.pid, os.WSTOPPED)
+    sleeper.send_signal(signal.SIGUSR1)
+    monkeypatch.setattr(processes, "_has_exited", lambda *_: pytest.fail("it is awaited"))
+    processes.wait_for_ending(tmp_path)
+    assert processes.running(node) == sleeper.pid
 
 
 LINGERER = """
