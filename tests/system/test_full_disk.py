@@ -15,9 +15,11 @@ from tests.system.nodes import configure, remount, runs, stop, storage_status
 
 MIB = 1 << 20
 SMALL_BYTES = full(400, 44) * MIB
-OTHER_BYTES = full(800, 96) * MIB
+OTHER_BYTES = full(800, 144) * MIB
+"""When the small disk is full, half of the files may still be buffered, and need two replicas."""
 META_BYTES = 96 * MIB
 RESERVE_BYTES = 8 * MIB
+FULL_BELOW_BYTES = RESERVE_BYTES + 4 * MIB
 FILE_BYTES = full(16, 3) * MIB
 FILES_MAX = 2 * (SMALL_BYTES + OTHER_BYTES) // FILE_BYTES
 REFUSAL_S = 3 + 1 * LENIENT
@@ -145,11 +147,19 @@ def assert_all_there(cluster, written):
         assert (cluster.mount / f"file-{number}").read_bytes() == content_of(number), number
 
 
-def test_with_one_disk_full_writes_go_on_and_the_status_warns(cluster, written):
-    for number in range(FILES_MAX):
-        assert add(cluster, written), "ENOSPC although two of three domains have free space"
-        if number % 3 == 0 and storage_status(cluster.status(), "storage1")["full"]:
+def test_with_one_disk_full_writes_go_on_and_the_status_warns(cluster, images, written):
+    # The status lags by a heartbeat, in which a fast writer would fill the other disks too.
+    for _ in range(FILES_MAX):
+        if shutil.disk_usage(images["storage1"].mount).free < FULL_BELOW_BYTES:
             break
+        assert add(cluster, written), "ENOSPC although all domains have free space"
+    for _ in range(3):
+        assert add(cluster, written), "ENOSPC although two of three domains have free space"
+    until(
+        lambda: storage_status(cluster.status(), "storage1")["full"],
+        seconds=10 * LENIENT,
+        what="the status shows the full disk",
+    )
     status = cluster.status()
     assert any("storage1 is full" in problem for problem in status["problems"])
     assert status["health"] == "degraded"
