@@ -133,8 +133,10 @@ def test_four_writers_on_two_mounts_fill_a_tree_to_its_limit(cluster, other):
     used, _ = real(top)
     assert limit - 4 * 4 * MIB <= used <= limit + 4096, used
     exact(cluster, top)
-    (top / "w0" / "f0").unlink()
-    with (top / "w1" / "f0").open("r+b") as file:
+    # A writer may have been too late for any of the quota.
+    *_, removed, emptied = sorted(top.glob("w*/*"), key=lambda path: path.stat().st_size)
+    removed.unlink()
+    with emptied.open("r+b") as file:
         file.truncate(0)
     exact(cluster, top)
     until(
@@ -142,8 +144,8 @@ def test_four_writers_on_two_mounts_fill_a_tree_to_its_limit(cluster, other):
         seconds=10 * LENIENT,
         what="freed space can be reused",
     )
-    for name in ("w1/f0", "again"):
-        (top / name).unlink()
+    for path in (emptied, top / "again"):
+        path.unlink()
     cfs("quota", "remove", top, *admin(cluster))
 
 
