@@ -4,6 +4,7 @@ import contextlib
 import fcntl
 import os
 import random
+import signal
 import struct
 import subprocess
 import sys
@@ -12,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from tests.system import recorder
-from tests.system.cluster import Cluster, full, run, until
+from tests.system.cluster import Cluster, full, keeper_pid, run, until
+from tests.system.nodes import runs
 
 RECORDERS = 2
 BATCH_FILES = 250
@@ -74,6 +76,23 @@ def test_synced_data_survives_killing_every_process(cluster, tmp_path):
         cluster.up()
         assert all(r.check() for r in rounds)
     assert recorder.read_all(cluster.mount)
+    cluster.settle()
+
+
+@pytest.mark.acceptance
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=["kill", "term"])
+def test_up_restarts_the_processes_that_have_just_been_signalled(cluster, number):
+    path = cluster.mount / number.name
+    path.write_text("kept")
+    run("sync", path)
+    keeper_pid(cluster.mount)
+    names = [*cluster.nodes("meta"), *cluster.nodes("storage")]
+    pids = {name: cluster.pid(name) for name in names}
+    for name in names + ["client"] * (number == signal.SIGKILL):
+        cluster.kill(name, number)
+    cluster.up()
+    assert all(runs(cluster, name) and cluster.pid(name) != pids[name] for name in names)
+    assert path.read_text() == "kept"
     cluster.settle()
 
 

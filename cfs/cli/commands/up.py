@@ -453,12 +453,13 @@ def _check_mount(state: Path, mountpoint: Path) -> None:
     if device_of(resolved(mountpoint)) is None and os.path.lexists(mountpoint):
         mount.check_mountpoint(mountpoint)
     client = Path(os.path.abspath(state / "client"))  # noqa: PTH100 - matches the daemon lookup
+    mounted = [daemon.mountpoint for daemon in daemons_of(client)]
+    if resolved(mountpoint) in mounted:  # a revived daemon has no pid file until the nodes run
+        return
     if processes.running(client) is None:
         if device_of(resolved(mountpoint)) is not None and daemons(mountpoint):
             raise Refused(f"{mountpoint} is a mount of another cluster; choose another --mount")
-        return
-    mounted = [daemon.mountpoint for daemon in daemons_of(client)]
-    if mounted and resolved(mountpoint) not in mounted:
+    elif mounted:
         raise Refused(
             f"this cluster is mounted at {mounted[0]} already: use that path with "
             f"--mount, or first run 'cfs umount {quoted(mounted[0])}'"

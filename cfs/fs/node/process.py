@@ -343,6 +343,7 @@ def run_until_signal(
                 nursery.start_soon(main, nursery)
                 async for number in signals:
                     LOG.info("process_stop", role=name, signal=signal.Signals(number).name)
+                    processes.announce_stop(directory)
                     if name in {"meta", "storage"}:
                         await wait_for_mounts(directory)
                     if before_stop is not None:

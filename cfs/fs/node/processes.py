@@ -1,9 +1,9 @@
 """Starts, finds and stops the process of a node directory.
 
 A running process writes its pid and start time to `run.pid`, so that a reused pid is never mistaken
-for it. On exit it appends the outcome; if that line is missing, it was killed. `cfs up` and `cfs
-mount` start processes that outlive the terminal. Under systemd, `cfs serve` stays in the
-foreground.
+for it. It appends a line when it begins to stop, and the outcome on exit; if that is missing, it
+was killed. `cfs up` and `cfs mount` start processes that outlive the terminal. Under systemd, `cfs
+serve` stays in the foreground.
 """
 
 from __future__ import annotations
@@ -19,11 +19,13 @@ from pathlib import Path
 
 from cfs.core.errors import CfsError, Refused
 from cfs.fs.gateway import supervisor
-from cfs.fs.gateway.fuse.kernel import signals
 
 PID_FILE = "run.pid"
+_STOPPING = " stopping"
+"""Indented, so that `cut -d' ' -f1` prints only the pid while the process runs."""
 _ENDED = "ended"
 _POLL_S = 0.05
+_STOPPING_S = 30.0
 _KILLED_S = 5.0
 _LAST_THREADS_S = 5.0
 
@@ -42,11 +44,20 @@ def claim(directory: Path, child: int = 0) -> None:
     (directory / PID_FILE).write_text(f"{pid} {start_time(pid)}\n")
 
 
+def announce_stop(directory: Path) -> None:
+    """Record in this process's pid file that it has begun to stop."""
+    _note(directory, _STOPPING)
+
+
 def leave(directory: Path, why: str = "") -> None:
     """Record this process's exit in its pid file; `why` is the error, if any."""
+    _note(directory, f"{_ENDED} {why.splitlines()[0] if why else ''}")
+
+
+def _note(directory: Path, line: str) -> None:
     if running(directory) == os.getpid():
         with contextlib.suppress(OSError), (directory / PID_FILE).open("a") as claimed:
-            claimed.write(f"{_ENDED} {why.splitlines()[0] if why else ''}\n")
+            claimed.write(f"{line}\n")
 
 
 def failure(directory: Path) -> str | None:
@@ -208,13 +219,18 @@ def stop(directory: Path, *, timeout_s: float) -> bool:
 
 
 def wait_for_ending(state: Path) -> None:
-    """Wait for those processes of a cluster's directory that have been killed or are exiting.
+    """Wait for those processes of a cluster's directory that are stopping or have been killed.
 
     An exit takes as long as the current disk I/O, so the wait is limited for a disk that hangs.
     """
-    for directory in (file.parent for file in state.glob(f"*/{PID_FILE}")):
-        if (pid := running(directory)) is not None and signals.is_ending(pid):
-            _has_exited(directory, pid, _KILLED_S)
+    from cfs.fs.gateway.fuse.kernel import signals  # noqa: PLC0415 - nodes do not load FUSE code
+
+    for file in state.glob(f"*/{PID_FILE}"):
+        with contextlib.suppress(OSError, ValueError):
+            claimed, *notes = file.read_text().splitlines()
+            pid = int(claimed.partition(" ")[0])
+            if notes or lingers(pid) or signals.is_ending(pid):
+                _has_exited(file.parent, pid, _STOPPING_S if notes else _KILLED_S)
 
 
 def _has_exited(directory: Path, pid: int, wait_s: float) -> bool:

@@ -1,4 +1,5 @@
 import fcntl
+import itertools
 import os
 import signal
 import subprocess
@@ -9,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cfs.fs.node import processes
-from tests.system.cluster import RELEASE_MOUNTS
+from tests.system.cluster import RELEASE_MOUNTS, until
 
 SLEEPER = "import sys, time; time.sleep(60)"
 
@@ -63,6 +64,29 @@ def test_a_process_that_has_just_been_killed_is_awaited(tmp_path):
         assert processes.running(node) is None
 
 
+STOPPER = """
+import pathlib, sys, time
+from cfs.fs.node import processes
+processes.claim(pathlib.Path(sys.argv[1]))
+processes.announce_stop(pathlib.Path(sys.argv[1]))
+print(flush=True)
+input()
+time.sleep(0.3)
+"""
+
+
+def test_a_process_that_has_begun_to_stop_is_awaited(tmp_path):
+    (node := tmp_path / "meta1").mkdir()
+    words = [sys.executable, "-c", STOPPER, node]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        fields = subprocess.check_output(["cut", "-d", " ", "-f1", node / processes.PID_FILE])
+        assert fields.split() == [b"%d" % process.pid]
+        os.write(process.stdin.fileno(), b"\n")
+        processes.wait_for_ending(tmp_path)
+        assert processes.running(node) is None
+
+
 def test_a_process_with_another_pending_signal_is_not_awaited(tmp_path, sleeper, monkeypatch):
     (node := tmp_path / "meta1").mkdir()
     processes.claim(node, sleeper.pid)
@@ -86,22 +110,34 @@ ctypes.CDLL(None).pthread_exit(0)
 """
 
 
-def test_a_stop_waits_until_the_last_thread_has_released_the_files(tmp_path, monkeypatch):
+def stop(node, _process):
+    assert processes.stop(node, timeout_s=60)
+
+
+def wait_after_the_main_thread_has_exited(node, process):
+    process.terminate()
+    until(lambda: not processes.alive(process.pid), seconds=60, what="the main thread exits")
+    processes.wait_for_ending(node.parent)
+
+
+@pytest.mark.parametrize("end", [stop, wait_after_the_main_thread_has_exited])
+def test_an_exit_is_awaited_until_the_last_thread_has_released_files(tmp_path, monkeypatch, end):
+    (node := tmp_path / "meta1").mkdir()
     words = [sys.executable, "-c", LINGERER, tmp_path / "lock"]
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         process.stdout.readline()
-        processes.claim(tmp_path, process.pid)
+        processes.claim(node, process.pid)
         assert not processes.lingers(process.pid)
-        lingers = processes.lingers
+        lingers, sightings = processes.lingers, itertools.count(1)
 
         def end_once_seen(pid):
-            if is_lingering := lingers(pid):
+            if (is_lingering := lingers(pid)) and next(sightings) > 2:
                 process.stdin.close()
             return is_lingering
 
         monkeypatch.setattr(processes, "lingers", end_once_seen)
         monkeypatch.setattr(processes, "_LAST_THREADS_S", 60)
-        assert processes.stop(tmp_path, timeout_s=60)
+        end(node, process)
         with (tmp_path / "lock").open() as file:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
@@ -147,6 +183,8 @@ ENDS = [
     ("processes.leave(at)", None),
     ("processes.leave(at, 'no room\\nat all')", "no room"),
     ("(at / processes.PID_FILE).unlink()", None),
+    ("processes.announce_stop(at); processes.leave(at)", None),
+    ("processes.announce_stop(at)", "its process was killed"),
     ("pass", "its process was killed"),
 ]
 
