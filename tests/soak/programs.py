@@ -9,6 +9,7 @@ import contextlib
 import hashlib
 import random
 import shutil
+import sys
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -47,6 +48,15 @@ delete from t where id <= (select n - 200 from n); commit;
 DATABASE_CHECK = """
 pragma integrity_check; select count(*) = min(n, 200) and max(id) = n from t, n; select n from n
 """
+NFS_UPLOAD = """
+import os, pathlib, sys
+from tests.system.libnfs import Client
+sources, address, directory, uid = sys.argv[1:]
+with Client(address, f"/gateways/{directory}", int(uid)) as client:
+    for file in pathlib.Path(sources).iterdir():
+        client.put(f"/{file.name}", file.read_bytes(), os.O_CREAT | os.O_SYNC)
+"""
+"""`nfs-cp` cannot use O_SYNC, and does not repeat the unstable writes that a gateway has lost."""
 
 
 def digests(directory: Path) -> dict[str, str]:
@@ -183,8 +193,8 @@ class GatewayClients:
     def nfs_libnfs(self) -> None:
         with self._transfer("nfs", 5) as (user, address, directory):
             url = f"nfs://{address}/gateways/{directory}{{}}?uid={USERS[user]}&gid={USERS[user]}"
-            for file in self._scratch.iterdir():
-                self._run("nfs-cp", file, url.format(f"/{file.name}"))
+            python = f"PYTHONPATH={Path(__file__).parents[2]}", sys.executable
+            self._run(*python, "-c", NFS_UPLOAD, self._scratch, address, directory, USERS[user])
             for line in self._run("nfs-ls", url.format("")).splitlines():
                 if (name := line.split()[-1]) not in (".", ".."):
                     self._run("nfs-cp", url.format(f"/{name}"), self._back / name)

@@ -505,6 +505,20 @@ def test_failover_under_load_loses_no_request_and_no_lock(rig, ann, here, wire, 
 
 
 @pytest.mark.acceptance
+def test_unstable_writes_survive_a_kill_right_after_their_commit(rig, here):
+    contents = {f"f{bits}": random.Random(bits).randbytes(1 << bits) for bits in (18, 12, 6)}
+    gateway = rig.serving()
+    with mounted(here) as client:
+        for name, content in contents.items():
+            client.put(f"/{name}", content)  # libnfs commits when it closes a file
+        gateway.kill()
+    try:
+        assert {name: (here / name).read_bytes() for name in contents} == contents
+    finally:
+        gateway.start()
+
+
+@pytest.mark.acceptance
 def test_a_suspended_gateway_loses_its_address_and_changes_its_verifier(rig, ann, here):
     ann.put("/f", b"x")
     gateway, file = rig.serving(), ann.handle("/f")
