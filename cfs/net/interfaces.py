@@ -88,6 +88,16 @@ def remove(interface: int, address: str) -> None:
             raise
 
 
+def remove_expiring(seconds: int) -> None:
+    """Remove the addresses that `lease` may have added for at most `seconds`, in any process."""
+    for message in _netlink(_RTM_GETADDR, _DUMP, _ADDRESS.pack(socket.AF_INET, 0, 0, 0, 0)):
+        _, prefix, _, _, index = _ADDRESS.unpack_from(message)
+        attributes = dict(_attributes(message[_ADDRESS.size :]))
+        _, valid_s = struct.unpack_from("=II", attributes[_IFA_CACHEINFO])
+        if prefix == 32 and valid_s <= seconds:
+            remove(index, socket.inet_ntoa(attributes[_IFA_LOCAL]))
+
+
 def announce(interface: int, address: str) -> None:
     """Broadcast a gratuitous ARP request, so that neighbours send the address's traffic here."""
     name, packed = socket.if_indextoname(interface), socket.inet_aton(address)

@@ -519,7 +519,26 @@ def test_unstable_writes_survive_a_kill_right_after_their_commit(rig, here):
 
 
 @pytest.mark.acceptance
-def test_a_suspended_gateway_loses_its_address_and_changes_its_verifier(rig, ann, here):
+def test_a_restarted_gateway_removes_the_address_of_its_killed_process_and_no_other(rig):
+    gateway = next(gateway for gateway in rig.gateways if gateway is not rig.serving())
+    gateway.kill()
+    # These have the form of a service address, but DHCP or an administrator added the last two.
+    lifetimes = {"192.0.2.1/32": 5, "192.0.2.2/32": 600, "192.0.2.3/32": "forever"}
+    for address, seconds in lifetimes.items():
+        gateway.host.ip(f"address add {address} dev eth0 valid_lft {seconds} preferred_lft 0")
+    gateway.start()
+    shown = gateway.host.ip("address show")
+    assert [address in shown for address in lifetimes] == [False, True, True]
+
+
+@pytest.mark.acceptance
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_suspended_gateway_loses_its_address_and_changes_its_verifier(
+    rig, ann, here, is_restarted
+):
+    if is_restarted:
+        (killed := rig.serving()).kill()
+        killed.start()
     ann.put("/f", b"x")
     gateway, file = rig.serving(), ann.handle("/f")
     with Wire(gateway.host.address) as direct, Wire(SERVICE) as stale:

@@ -188,6 +188,15 @@ class Failover:
                 self._dropped = (interfaces.connections(lost) + self._dropped)[:CLIENTS_MAX]
 
 
+def remove_stale_addresses() -> None:
+    """Remove the service addresses that a killed gateway has left, before a service listens.
+
+    This process has no lease for them, so it would not drop their calls after a takeover.
+    """
+    with suppress(OSError):  # without the capability, it has added none either
+        interfaces.remove_expiring(math.ceil(ADDRESS_LEASE_S))
+
+
 def _usable(addresses: Sequence[str]) -> dict[str, int]:
     """Return the interface for each address that lies in one of this machine's subnets."""
     subnets = interfaces.subnets() if addresses else []

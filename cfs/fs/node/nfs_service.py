@@ -10,6 +10,7 @@ from cfs.core import levels
 from cfs.core.api.gateways import GATEWAYS_LEVEL
 from cfs.core.api.methods import ROOT_KEYS
 from cfs.core.api.root import GetVolumeKeys
+from cfs.fs.gateway.failover import remove_stale_addresses
 from cfs.fs.gateway.nfs.service import NfsService
 from cfs.fs.gateway.served_volumes import ServedVolumes
 from cfs.fs.metrics import nfs
@@ -31,6 +32,7 @@ async def build(
     """
     process = node.process
     levels.require(GATEWAYS_LEVEL, process.view.map.level, "NFS")
+    remove_stale_addresses()
 
     fetch = partial(process.leader.call, ROOT_KEYS, GetVolumeKeys(nfs=True, keys=False))
     files = await node.add_client(nursery, delegate=False)

@@ -11,6 +11,7 @@ from cfs.core.api import smb
 from cfs.core.api.cluster import Role
 from cfs.core.api.methods import ROOT_SMB
 from cfs.core.errors import Refused
+from cfs.fs.gateway.failover import remove_stale_addresses
 from cfs.fs.gateway.served_volumes import ServedVolumes
 from cfs.fs.gateway.smb.configuration import Configuration, runtime_directory
 from cfs.fs.gateway.smb.samba import check_machine
@@ -61,6 +62,7 @@ class SmbBuilder:
             )
             return reply
 
+        remove_stale_addresses()
         configuration = Configuration(runtime_directory(process.directory), self._host, self._port)
         files = await node.add_client(nursery, delegate=False, serves_programs=True)
         return SmbService(
