@@ -118,7 +118,8 @@ def connections(addresses: Collection[str] | None) -> list[Connection]:
         words = struct.iter_unpack("!I", bytes.fromhex(address))
         packed = b"".join(struct.pack("=I", *word) for word in words)
         family = socket.AF_INET if len(packed) == 4 else socket.AF_INET6
-        return socket.inet_ntop(family, packed), int(port, 16)
+        # A socket for both families, such as the SMB forwarder's, maps IPv4 addresses.
+        return socket.inet_ntop(family, packed).removeprefix("::ffff:"), int(port, 16)
 
     tables = filter(Path.exists, (Path("/proc/self/net/tcp"), Path("/proc/self/net/tcp6")))
     rows = (line.split() for table in tables for line in table.read_text().splitlines()[1:])

@@ -258,6 +258,11 @@ class Peer:
         """Close the RPC connection at once; pending calls raise Unavailable with the reason."""
         self._end(Unavailable(f"connection to {self.role} {self.name}: {reason}"))
 
+    def reset(self, reason: str) -> None:
+        """Do as `close`, and discard the data that the kernel has not delivered yet."""
+        self._connection.reset()
+        self.close(reason)
+
     @property
     def distrusted(self) -> bool:
         """Whether the CA of the peer's certificate was retired after it connected."""
@@ -542,8 +547,7 @@ class Peer:
                     self._outbox.push(encode(_PING, epoch=self._service.epoch()))
                 case Verdict.GIVE_UP:
                     self.counters.add("connection_silent")
-                    self._connection.reset()
-                    self.close("no response to ping")
+                    self.reset("no response to ping")
                 case Verdict.WAIT:
                     pass
 

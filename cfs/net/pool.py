@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import outcome
@@ -180,6 +180,12 @@ class Pool:
         """Wait for the first lookups of host names, before which a timeout proves nothing."""
         if (resolver := getattr(self._transport, "resolver", None)) is not None:
             await resolver.wait_for_new_names()
+
+    def reset(self, nodes: Collection[int]) -> None:
+        """Disconnect from nodes, so that no request that is still queued for them arrives."""
+        for (node, _), link in list(self._links.items()):
+            if node in nodes and link.peer is not None:
+                link.peer.reset("its queued requests were withdrawn")
 
     def close_old(self) -> None:
         """Disconnect peers that are revoked, or too old for the cluster feature level.

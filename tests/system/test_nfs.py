@@ -561,6 +561,41 @@ def test_a_suspended_gateway_loses_its_address_and_changes_its_verifier(
 
 
 @pytest.mark.acceptance
+@pytest.mark.parametrize("change", ["chmod", "unlock"])
+def test_a_cut_off_gateway_withdraws_the_call_that_its_successor_answers(rig, ann, here, change):
+    (here / "f").write_bytes(b"x")  # with the file's lease, the gateway would send nothing
+    os.chown(here / "f", ANN, ANN)
+    gateway, file, holder = rig.serving(), ann.handle("/f"), Locker(SERVICE, "holder")
+    assert holder.lock(file) == GRANTED
+    late = {
+        "chmod": rpc.message(NFS, rpc.SETATTR, pack(file, 1, 0o666, 0, 0, 0, 0, 0, 0)),
+        "unlock": rpc.message(NLM, 4, pack(b"c", b"holder", file, b"owner", 7, 0, 0, 0, 0)),
+    }[change]
+    neighbour = f"{rig.hub.address} dev eth0"
+    with Wire(SERVICE) as stale:
+        assert stale.status(rpc.GETATTR, file) == 0
+        # Its packets are lost, while its kernel keeps them for retransmission.
+        gateway.host.ip(f"neigh replace {neighbour} lladdr 02:00:00:00:99:99 nud permanent")
+        try:
+            stale.socket.sendall(pack(1 << 31 | len(late)) + late)
+            until(lambda: rig.serving() is not gateway, seconds=60, what="the address moves")
+            with Wire(SERVICE) as again:
+                assert word(again.exchange(late)) == 0
+                assert again.status(rpc.SETATTR, file, 1, 0o604, 0, 0, 0, 0, 0, 0) == 0
+            assert is_locked(here / "f") == (change != "unlock")
+            assert holder.lock(file) == GRANTED
+        finally:
+            gateway.host.ip(f"neigh delete {neighbour}")
+    with Wire(gateway.host.address) as direct:  # these queue behind whatever it still sends
+        assert direct.status(rpc.SETATTR, file, 0, 0, 0, 0, 1, 0, 0) == 0
+        other = pack(b"c", b"other", file, b"owner", 7, 0, 0, 0, 0)
+        assert word(direct.exchange(rpc.message(NLM, 4, other))) == 0
+    assert (here / "f").stat().st_mode & 0o777 == 0o604
+    assert is_locked(here / "f")
+    holder.unlock(file)
+
+
+@pytest.mark.acceptance
 @pytest.mark.skipif(not shutil.which("rpcbind"), reason="needs packaging/packages.sh guests")
 def test_a_gateway_uses_the_rpcbind_and_the_groups_of_its_machine(rig, here, tmp_path):
     def programs(address):

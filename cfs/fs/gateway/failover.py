@@ -100,13 +100,16 @@ class Failover:
             tolerate=(CfsError, OSError),
         )
 
+    def _is_leased(self) -> bool:
+        return trio.current_time() < self._valid_until
+
     async def _enforce_lease(self) -> None:
         while True:
-            if trio.current_time() < self._valid_until:
+            if self._is_leased():
                 await trio.sleep_until(self._valid_until)
                 continue
             async with self._changing:
-                if trio.current_time() >= self._valid_until:
+                if not self._is_leased():
                     await self._release_except(())
             await trio.sleep(RETRY_S)
 
@@ -157,7 +160,7 @@ class Failover:
         if address not in self.held:
             self.held[address] = _Held(interface, [])
             for service in self._services:
-                await service.address_gained(address)
+                await service.address_gained(address, self._is_leased)
             LOG.info("service_address_gained", address=address)
         held = self.held[address]
         if added := {c for c in orphaned if c[0] == address}.difference(held.orphaned):

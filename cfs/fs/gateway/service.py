@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Protocol
 
 import trio
@@ -26,8 +27,11 @@ class Service(Protocol):
         """
         ...
 
-    async def address_gained(self, address: str) -> None:
-        """Start serving a floating IP address, which is already configured on an interface."""
+    async def address_gained(self, address: str, is_leased: Callable[[], bool]) -> None:
+        """Start serving a floating IP address, which is already configured on an interface.
+
+        After a suspension, waiting requests can run before `address_lost`, so ask `is_leased`.
+        """
         ...
 
     async def address_lost(self, address: str) -> None:

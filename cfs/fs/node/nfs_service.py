@@ -36,6 +36,14 @@ async def build(
 
     fetch = partial(process.leader.call, ROOT_KEYS, GetVolumeKeys(nfs=True, keys=False))
     files = await node.add_client(nursery, delegate=False)
-    service = NfsService(files, fetch, volumes, host=host, port=port, portmapper=portmapper)
+    service = NfsService(
+        files,
+        fetch,
+        volumes,
+        host=host,
+        port=port,
+        portmapper=portmapper,
+        disconnect=process.pool.reset,
+    )
     node.collectors.append(partial(nfs.show, service=service))
     return service

@@ -135,7 +135,7 @@ class _S3Service:
             protocol="s3", listen=listen, clients=tuple(clients), settings_index=self._access.index
         )
 
-    async def address_gained(self, address: str) -> None:
+    async def address_gained(self, address: str, is_leased: Callable[[], bool]) -> None:
         """Do nothing: a listener on all addresses also accepts the new one."""
 
     async def address_lost(self, address: str) -> None:

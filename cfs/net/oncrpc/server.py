@@ -84,7 +84,8 @@ class Server:
         self._connections: set[_Connection] = set()
         self._strangers: set[_Connection] = set()
         self._running: dict[trio.CancelScope, Origin] = {}
-        self._abandoned: set[str] = set()
+        self._is_served: dict[str, Callable[[], bool]] = {}
+        """The conditions for answering at the local addresses that can move away."""
         self._calls = trio.Semaphore(CALLS_MAX)
         self._stranger_calls = trio.Semaphore(STRANGER_CALLS_MAX)
         self._client_calls: dict[str, trio.Semaphore] = {}
@@ -109,7 +110,7 @@ class Server:
 
         Until `resume`, its calls that still wait in a socket buffer are dropped as well.
         """
-        self._abandoned.add(local)
+        self._is_served[local] = lambda: False
         for scope, origin in self._running.items():
             if origin.local == local:
                 scope.cancel()
@@ -117,9 +118,13 @@ class Server:
             if connection.origin.local == local and connection.socket.fileno() >= 0:
                 connection.close()
 
-    def resume(self, local: str) -> None:
-        """Accept RPC calls again on a local IP address that this server had given up."""
-        self._abandoned.discard(local)
+    def has_calls(self, local: str) -> bool:
+        """Return whether any call to a local address is still running."""
+        return any(origin.local == local for origin in self._running.values())
+
+    def resume(self, local: str, is_served: Callable[[], bool]) -> None:
+        """Accept RPC calls on a local IP address that can move away, while a condition holds."""
+        self._is_served[local] = is_served
 
     async def _listen(self, sock: socket.socket, scope: trio.CancelScope) -> None:
         take = self._accept if sock.type == socket.SOCK_STREAM else self._receive_datagram
@@ -137,7 +142,7 @@ class Server:
     async def _answer(self, call: Call | bytes) -> Reply | None:
         if isinstance(call, bytes):
             return (call,)
-        if call.origin.local in self._abandoned:
+        if (is_served := self._is_served.get(call.origin.local)) and not is_served():
             return None
         with trio.CancelScope() as scope, suppress(Unanswered):
             self._running[scope] = call.origin

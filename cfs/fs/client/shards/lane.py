@@ -433,6 +433,16 @@ class Lane:
         self._mark_failed(refusal)
         self._interrupt()
 
+    def cancel_abandoned(self) -> bool:
+        """Stop retrying the changes whose callers have given up; return whether there were any."""
+        kinds = (*CHANGES, meta.Lock, meta.UnlockHosts)
+        lost = {
+            w for w in self._in_flight if w.abandoned and not w.chained and isinstance(w.op, kinds)
+        }
+        error = DeadlineExceeded(f"shard {self._shard}: the caller has given up")
+        self.cancel(lambda waiting: error if waiting in lost else None)
+        return bool(lost)
+
     def cancel_program(self, program: int, locked: int, *, interrupts: bool) -> None:
         """Fail the pending changes of a fenced program; with `interrupts`, as `cancel` does.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import secrets
 import socket
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 
 import trio
@@ -36,6 +36,8 @@ REGISTER_S = 10.0
 """The interval at which the registration is repeated, in case rpcbind has restarted."""
 FIRST_CHECK_S = 30.0
 """How long a starting gateway looks for the exported directories before it listens."""
+UNWINDING_S = 0.5
+"""How long cancelled calls may take to end. A takeover comes 1.5 s after the end of a lease."""
 MESSAGE_BYTES_MAX = TRANSFER_BYTES + 4096
 _ANY = "0.0.0.0"  # noqa: S104 - compared and registered, not bound
 
@@ -56,7 +58,10 @@ class NfsService:
         host: str,
         port: int,
         portmapper: bool,
+        disconnect: Callable[[Collection[int]], None],
     ) -> None:
+        """Create the service. `disconnect` discards the data that is queued for these nodes."""
+        self._disconnect = disconnect
         assert not files.client.limits.delegate
         files.client.ledger.are_final = False
         volumes.adopt(files)
@@ -113,8 +118,8 @@ class NfsService:
             settings_index=self._settings_index,
         )
 
-    async def address_gained(self, address: str) -> None:
-        self.server.resume(address)
+    async def address_gained(self, address: str, is_leased: Callable[[], bool]) -> None:
+        self.server.resume(address, is_leased)
         if self.serving and self._host not in {"", _ANY, address}:
             for port in self._ports:
                 self.server.listen(address, port)
@@ -124,6 +129,11 @@ class NfsService:
         self.locks.blocked.abandon(address)
         if address != self._host:
             self.server.stop_listening(address)
+        # The clients repeat their calls at the successor, so no copy may take effect later.
+        with trio.move_on_after(UNWINDING_S):
+            while self.server.has_calls(address):  # noqa: ASYNC110 - brief, and bounded
+                await trio.sleep(UNWINDING_S / 50)
+        self._disconnect(self._files.client.session.cancel_abandoned())
 
     def _assemble(self, tasks: trio.Nursery) -> list[Binding]:
         files, exports, meter = self._files, self._exports, self.meter

@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Collection
+import struct
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -34,6 +35,7 @@ UNREACHABLE_S = 20.0
 """How long a server is unreachable before that is an error; longer than a failover."""
 _KEEPALIVE = {socket.TCP_KEEPIDLE: 10, socket.TCP_KEEPINTVL: 5, socket.TCP_KEEPCNT: 4}
 """As in Samba's configuration, so that the locks of a vanished client are released as soon."""
+_RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 
 
 @dataclass(eq=False)
@@ -52,6 +54,7 @@ class Forwarder:
         self._hosts: set[str] = set()
         self._listeners: dict[str, trio.socket.SocketType] = {}
         self._links: set[_Link] = set()
+        self._is_leased: dict[str, Callable[[], bool]] = {}
         self._reachable = False
         self._failure, self._failing_since = "", 0.0
         nursery.start_soon(self._watch)
@@ -89,6 +92,10 @@ class Forwarder:
         if self._hosts and (stream := await self._connect()) is not None:
             stream.socket.close()
 
+    def resume(self, address: str, is_leased: Callable[[], bool]) -> None:
+        """Forward the connections to a service address only while its lease lasts."""
+        self._is_leased[address] = is_leased
+
     def abandon(self, address: str) -> None:
         """Close the connections to a service address that has moved away."""
         for link in self._links:
@@ -123,7 +130,8 @@ class Forwarder:
             with client, link.scope, suppress(OSError):
                 if (server := await self._connect()) is not None:
                     with server.socket:
-                        await _join(trio.SocketStream(client), server)
+                        is_leased = self._is_leased.get(link.local, lambda: True)
+                        await _join(trio.SocketStream(client), server, is_leased)
                     await self.probe()  # if Samba has died, the client must not get in again
         finally:
             self._links.remove(link)
@@ -169,15 +177,21 @@ class Forwarder:
         )
 
 
-async def _join(client: trio.SocketStream, server: trio.SocketStream) -> None:
-    """Copy in both directions until either side closes."""
+async def _join(
+    client: trio.SocketStream, server: trio.SocketStream, is_leased: Callable[[], bool]
+) -> None:
+    """Copy in both directions until either side closes, or the lease ends.
+
+    The client then repeats its requests elsewhere, so Samba must not get the waiting ones later.
+    """
 
     async def copy(source: trio.SocketStream, sink: trio.SocketStream) -> None:
         with suppress(trio.BrokenResourceError):
-            while data := await source.receive_some(BUFFER_BYTES):
+            while (data := await source.receive_some(BUFFER_BYTES)) and is_leased():
                 await sink.send_all(data)
         tasks.cancel_scope.cancel()
 
+    server.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
     for stream in client, server:
         stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option, value in _KEEPALIVE.items():

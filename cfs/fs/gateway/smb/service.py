@@ -146,12 +146,13 @@ class SmbService:
             settings_index=self._applied_index,
         )
 
-    async def address_gained(self, address: str) -> None:
+    async def address_gained(self, address: str, is_leased: Callable[[], bool]) -> None:
         """Record that this gateway has acquired a floating IP address for SMB clients.
 
         Unless a wildcard socket already accepts connections there, the forwarder soon does.
         """
         self._addresses.add(address)
+        self._forwarder.resume(address, is_leased)
         with trio.move_on_after(SUPERVISE_S):  # its clients come next, and Samba may have left too
             await self._forwarder.probe()
 

@@ -18,7 +18,7 @@ class Nfs:
     def report(self):
         return ServiceReport(protocol="nfs", listen=":2049", clients=())
 
-    async def address_gained(self, address):
+    async def address_gained(self, address, is_leased):
         pass
 
     async def address_lost(self, address):
