@@ -8,12 +8,16 @@ from __future__ import annotations
 
 import errno
 import socket
+import struct
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
 
 from cfs.net.resolver import Address
 
 ANY_IPV4, ANY_IPV6 = "0.0.0.0", "::"  # noqa: S104 - for the callers that serve all addresses
+
+RESET_ON_CLOSE = struct.pack("ii", 1, 0)
+"""The SO_LINGER with which a close discards unsent data and sends a reset."""
 IP_PKTINFO = 8
 """From `linux/in.h`; Python has it only from 3.12."""
 

@@ -81,8 +81,6 @@ It polls every 2 s but may be busy.
 _TCP_CLOSE_WAIT = b"\x08"
 _TCP_ROUND_TRIP_US = struct.Struct("=68xI")
 """`tcpi_rtt` in `struct tcp_info`."""
-_DISCARD = struct.pack("ii", 1, 0)
-"""The SO_LINGER with which a close sends a reset."""
 _ENROL = "enrol"
 _META = "meta"
 _CLIENTS = frozenset({"client", "gateway", "reader"})
@@ -262,7 +260,7 @@ class TlsConnection:
     def reset(self) -> None:
         """Close the connection without sending its queued data, and so that it is no `hung_up`."""
         with contextlib.suppress(OSError):
-            self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _DISCARD)
+            self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, listening.RESET_ON_CLOSE)
         self.close()
 
     def hung_up(self) -> bool:

@@ -7,7 +7,6 @@ the duplicate request cache. Only `abandon` cancels calls.
 from __future__ import annotations
 
 import socket
-import struct
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -41,7 +40,6 @@ IDLE_S = 360.0
 """How long a connection may go without a complete call. Clients close theirs after 300 s."""
 STRANGER_IDLE_S = 10.0
 PAUSE_S = 0.1
-_RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 _Ancillary = list[tuple[int, int, bytes]]
 
 
@@ -170,7 +168,7 @@ class Server:
         # Leave no TIME_WAIT state, even if this process is killed. NFS clients reuse their source
         # port, so when the address returns here, that state would swallow their next call instead
         # of resetting the connection that they had with another gateway.
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, listening.RESET_ON_CLOSE)
         origin = Origin(address, port, sock.getsockname()[0], tcp=True)
         connection = _Connection(sock, origin, self._limit)
         self._connections.add(connection)

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import os
 import socket
-import struct
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -21,6 +20,7 @@ import trio
 from cfs.core.api.smb import Server
 from cfs.fs.gateway.service import listen_address
 from cfs.fs.gateway.smb.samba import bind
+from cfs.net import listening
 from cfs.net.log import LOG
 from cfs.net.tasks import open_tasks
 
@@ -35,7 +35,6 @@ UNREACHABLE_S = 20.0
 """How long a server is unreachable before that is an error; longer than a failover."""
 _KEEPALIVE = {socket.TCP_KEEPIDLE: 10, socket.TCP_KEEPINTVL: 5, socket.TCP_KEEPCNT: 4}
 """As in Samba's configuration, so that the locks of a vanished client are released as soon."""
-_RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 
 
 @dataclass(eq=False)
@@ -191,7 +190,7 @@ async def _join(
                 await sink.send_all(data)
         tasks.cancel_scope.cancel()
 
-    server.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+    server.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, listening.RESET_ON_CLOSE)
     for stream in client, server:
         stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option, value in _KEEPALIVE.items():
