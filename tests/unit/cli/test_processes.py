@@ -87,6 +87,17 @@ def test_a_process_that_has_begun_to_stop_is_awaited(tmp_path):
         assert processes.running(node) is None
 
 
+def test_the_wait_ends_for_a_process_that_never_stops(tmp_path, monkeypatch):
+    (node := tmp_path / "meta1").mkdir()
+    processes.claim(node)
+    processes.announce_stop(node)
+    monkeypatch.setattr(processes, "_STOPPING_S", 0.2)
+    began = time.monotonic()
+    processes.wait_for_ending(tmp_path)
+    assert time.monotonic() - began >= 0.2
+    assert processes.running(node) == os.getpid()
+
+
 def test_a_process_with_another_pending_signal_is_not_awaited(tmp_path, sleeper, monkeypatch):
     (node := tmp_path / "meta1").mkdir()
     processes.claim(node, sleeper.pid)
