@@ -48,13 +48,19 @@ def subnets() -> list[Subnet]:
     """
     links = map(_LINK.unpack_from, _netlink(_RTM_GETLINK, _DUMP, bytes(_LINK.size)))
     running = {index for _, _, index, flags, _ in links if flags & _IFF_RUNNING}
-    found = []
+    return [one for one, left_s in _addresses() if one.interface in running and left_s is None]
+
+
+def _addresses() -> Iterator[tuple[Subnet, int | None]]:
+    """Yield the IPv4 addresses, with the remaining seconds of those that `lease` may have added."""
     for message in _netlink(_RTM_GETADDR, _DUMP, _ADDRESS.pack(socket.AF_INET, 0, 0, 0, 0)):
         _, prefix, flags, _, index = _ADDRESS.unpack_from(message)
-        local = dict(_attributes(message[_ADDRESS.size :])).get(_IFA_LOCAL)
-        if local and index in running and (prefix < 32 or flags & _IFA_F_PERMANENT):
-            found.append(Subnet(index, IPv4Interface((local, prefix))))
-    return found
+        attributes = dict(_attributes(message[_ADDRESS.size :]))
+        if local := attributes.get(_IFA_LOCAL):
+            left_s = None
+            if prefix == 32 and not flags & _IFA_F_PERMANENT:
+                _, left_s = struct.unpack_from("=II", attributes[_IFA_CACHEINFO])
+            yield Subnet(index, IPv4Interface((local, prefix))), left_s
 
 
 async def source_towards(hosts: Iterable[str]) -> str:
@@ -90,12 +96,9 @@ def remove(interface: int, address: str) -> None:
 
 def remove_expiring(seconds: int) -> None:
     """Remove the addresses that `lease` may have added for at most `seconds`, in any process."""
-    for message in _netlink(_RTM_GETADDR, _DUMP, _ADDRESS.pack(socket.AF_INET, 0, 0, 0, 0)):
-        _, prefix, _, _, index = _ADDRESS.unpack_from(message)
-        attributes = dict(_attributes(message[_ADDRESS.size :]))
-        _, valid_s = struct.unpack_from("=II", attributes[_IFA_CACHEINFO])
-        if prefix == 32 and valid_s <= seconds:
-            remove(index, socket.inet_ntoa(attributes[_IFA_LOCAL]))
+    for (interface, address), left_s in _addresses():
+        if left_s is not None and left_s <= seconds:
+            remove(interface, str(address.ip))
 
 
 def announce(interface: int, address: str) -> None:
