@@ -29,6 +29,7 @@ rpc           the RPC server, and the names that roles import
 pool          connections by node id, opened on demand with back-off
 idle_timeout  calls that time out only on a lack of progress
 leaders       routes calls to the leader of a Raft group
+mandate       ties the changes of a gateway to the lease under which it serves
 resolver      host names, with their last addresses as a fallback
 listening     the listening sockets of every protocol
 tls           the mutual TLS 1.3 transport

@@ -414,6 +414,12 @@ class Mutate(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     From level 12, a permission that was withdrawn from other users is then no conflict.
     """
+    expires: tuple[int, int] | None = None
+    """A Raft term, and the time in its leader's monotonic milliseconds at which the request ends.
+
+    A leader proposes nothing of it later or in another term. It raises Refused, with its present
+    term and time in `detail["clock"]`. Leaders of releases before 1.3 ignore the field.
+    """
 
 
 class OpResult(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -44,6 +44,7 @@ from cfs.fs.client.numbers import SNAPSHOT_BIT, check_not_snapshot
 from cfs.fs.client.publishing import Publisher
 from cfs.fs.client.snapshots import Snapshots
 from cfs.fs.client.trash import is_trash
+from cfs.net import mandate
 from cfs.net.log import LOG
 from cfs.net.tasks import run_all
 
@@ -814,7 +815,8 @@ class Names:
         client = self.client
         note = link_notes.temporary_name(client.session.id, client.clock.time_ns(), link.name)
         op = meta.Unlink(parent=directory, name=note)
-        with trio.CancelScope(shield=True):  # an interrupted caller must not leave the link there
+        # An interrupted caller must not leave the link there, and nobody repeats this name.
+        with trio.CancelScope(shield=True), mandate.under(None):
             await self.create(
                 directory, note, link_notes.MODE, rdev=link_notes.MARK, target=link.target()
             )

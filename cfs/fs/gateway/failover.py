@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from ipaddress import IPv4Address
 
 import trio
@@ -27,6 +27,7 @@ from cfs.core.errors import CfsError
 from cfs.fs.gateway.service import Service
 from cfs.net import interfaces
 from cfs.net.log import LOG
+from cfs.net.mandate import Mandate
 from cfs.net.periodic import run_periodically
 from cfs.net.tasks import open_tasks
 from cfs.net.workers import Worker
@@ -48,6 +49,7 @@ class _Held:
     interface: int
     orphaned: list[Connection]
     announcements: int = ANNOUNCEMENTS
+    mandate: Mandate = field(default_factory=Mandate)
 
 
 class Failover:
@@ -157,12 +159,13 @@ class Failover:
         if left_s <= 0:
             return
         interfaces.lease(interface, address, left_s)
-        if address not in self.held:
-            self.held[address] = _Held(interface, [])
+        is_new = address not in self.held
+        held = self.held.setdefault(address, _Held(interface, []))
+        held.mandate.extend(self._valid_until)
+        if is_new:
             for service in self._services:
-                await service.address_gained(address, self._is_leased)
+                await service.address_gained(address, held.mandate)
             LOG.info("service_address_gained", address=address)
-        held = self.held[address]
         if added := {c for c in orphaned if c[0] == address}.difference(held.orphaned):
             # A previous holder that was cut off reports its connections late.
             held.orphaned = (sorted(added) + held.orphaned)[: 2 * CLIENTS_MAX]
@@ -176,7 +179,9 @@ class Failover:
                 LOG.warning("clients_not_notified", address=address, error=str(error))
 
     async def _release_except(self, kept: Sequence[str]) -> None:
-        lost = [address for address in self.held if address not in kept]
+        lost = [a for a, held in self.held.items() if a not in kept or held.mandate.is_revoked]
+        for address in lost:
+            self.held[address].mandate.revoke()
         for service in self._services:
             for address in lost:
                 await service.address_lost(address)

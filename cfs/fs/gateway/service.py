@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Protocol
 
 import trio
 
 from cfs.core.api.gateways import ServiceReport
+from cfs.net.mandate import Mandate
 
 
 class Service(Protocol):
@@ -27,10 +27,10 @@ class Service(Protocol):
         """
         ...
 
-    async def address_gained(self, address: str, is_leased: Callable[[], bool]) -> None:
+    async def address_gained(self, address: str, mandate: Mandate) -> None:
         """Start serving a floating IP address, which is already configured on an interface.
 
-        After a suspension, waiting requests can run before `address_lost`, so ask `is_leased`.
+        After a suspension, waiting requests can run before `address_lost`, so ask `mandate`.
         """
         ...
 

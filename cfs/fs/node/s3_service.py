@@ -39,6 +39,7 @@ from cfs.net.http.proxies import Network, TrustedProxies
 from cfs.net.http.relay import Relay
 from cfs.net.http.service import Service as HttpService
 from cfs.net.log import LOG
+from cfs.net.mandate import Mandate
 from cfs.net.tasks import open_tasks
 
 STOP_S = 60.0
@@ -135,7 +136,7 @@ class _S3Service:
             protocol="s3", listen=listen, clients=tuple(clients), settings_index=self._access.index
         )
 
-    async def address_gained(self, address: str, is_leased: Callable[[], bool]) -> None:
+    async def address_gained(self, address: str, mandate: Mandate) -> None:
         """Do nothing: a listener on all addresses also accepts the new one."""
 
     async def address_lost(self, address: str) -> None:

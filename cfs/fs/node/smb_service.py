@@ -71,4 +71,5 @@ class SmbBuilder:
             configuration=configuration,
             cluster=lambda: process.view.map,
             poll=poll,
+            disconnect=process.pool.reset,
         )

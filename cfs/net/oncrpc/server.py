@@ -15,6 +15,7 @@ import trio
 
 from cfs.net import listening
 from cfs.net.log import LOG
+from cfs.net.mandate import Mandate, under
 from cfs.net.oncrpc.dispatch import Dispatcher, Reply, Unanswered
 from cfs.net.oncrpc.message import Call, Origin, decode_call
 from cfs.net.oncrpc.records import RecordStream
@@ -82,8 +83,8 @@ class Server:
         self._connections: set[_Connection] = set()
         self._strangers: set[_Connection] = set()
         self._running: dict[trio.CancelScope, Origin] = {}
-        self._is_served: dict[str, Callable[[], bool]] = {}
-        """The conditions for answering at the local addresses that can move away."""
+        self._mandates: dict[str, Mandate] = {}
+        """The mandates for answering at the local addresses that can move away."""
         self._calls = trio.Semaphore(CALLS_MAX)
         self._stranger_calls = trio.Semaphore(STRANGER_CALLS_MAX)
         self._client_calls: dict[str, trio.Semaphore] = {}
@@ -104,11 +105,7 @@ class Server:
             _close(sock)
 
     def abandon(self, local: str) -> None:
-        """Reset the connections to a local address and cancel its calls.
-
-        Until `resume`, its calls that still wait in a socket buffer are dropped as well.
-        """
-        self._is_served[local] = lambda: False
+        """Reset the connections to a local address and cancel its calls."""
         for scope, origin in self._running.items():
             if origin.local == local:
                 scope.cancel()
@@ -116,13 +113,12 @@ class Server:
             if connection.origin.local == local and connection.socket.fileno() >= 0:
                 connection.close()
 
-    def has_calls(self, local: str) -> bool:
-        """Return whether any call to a local address is still running."""
-        return any(origin.local == local for origin in self._running.values())
+    def resume(self, local: str, mandate: Mandate) -> None:
+        """Run the calls to a local IP address that can move away under a mandate.
 
-    def resume(self, local: str, is_served: Callable[[], bool]) -> None:
-        """Accept RPC calls on a local IP address that can move away, while a condition holds."""
-        self._is_served[local] = is_served
+        After its end, calls that still wait in a socket buffer are dropped.
+        """
+        self._mandates[local] = mandate
 
     async def _listen(self, sock: socket.socket, scope: trio.CancelScope) -> None:
         take = self._accept if sock.type == socket.SOCK_STREAM else self._receive_datagram
@@ -140,9 +136,9 @@ class Server:
     async def _answer(self, call: Call | bytes) -> Reply | None:
         if isinstance(call, bytes):
             return (call,)
-        if (is_served := self._is_served.get(call.origin.local)) and not is_served():
+        if (mandate := self._mandates.get(call.origin.local)) and not mandate.is_valid:
             return None
-        with trio.CancelScope() as scope, suppress(Unanswered):
+        with trio.CancelScope() as scope, suppress(Unanswered), under(mandate):
             self._running[scope] = call.origin
             try:
                 known = self._is_known(call.origin.address)

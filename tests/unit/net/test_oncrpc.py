@@ -1,5 +1,6 @@
 """Properties of the RPC decoders, record marking and the duplicate request cache."""
 
+import math
 import socket
 from contextlib import suppress
 
@@ -10,7 +11,8 @@ from hypothesis import strategies as st
 
 from cfs.cli.commands.up import free_port
 from cfs.core.api.meta import Caller
-from cfs.core.errors import Refused
+from cfs.core.errors import Refused, Unavailable
+from cfs.net.mandate import MANDATE, Mandate
 from cfs.net.oncrpc import client, dispatch, server, xdr
 from cfs.net.oncrpc.dispatch import Dispatcher, Procedure, Unanswered
 from cfs.net.oncrpc.message import Call, Origin, decode_call, decode_reply, reply_header
@@ -150,3 +152,34 @@ def test_a_host_without_access_takes_no_call_slot_or_cache_entry_from_clients(mo
 
     trio.run(main)
     assert executed == [stranger, known]
+
+
+def test_calls_to_a_service_address_run_only_under_its_mandate(monkeypatch):
+    monkeypatch.setattr(client, "TIMEOUT_S", 60)
+    service, own, port = "127.0.0.1", "127.0.0.2", free_port()
+    mandates, mandate = [], Mandate()
+    mandate.extend(math.inf)
+
+    async def handle(_call):
+        mandates.append(MANDATE.get())
+        return b""
+
+    async def ask(address):
+        await client.call(client.Target((address, port)), 1, 2, 3, b"")
+
+    async def main():
+        dispatcher = Dispatcher({1: {2: {3: Procedure(handle)}}})
+        async with trio.open_nursery() as tasks:
+            rpc = server.Server(tasks, dispatcher, message_bytes_max=999, is_known=bool)
+            rpc.listen(service, port)
+            rpc.listen(own, port)
+            rpc.resume(service, mandate)
+            await ask(service)
+            mandate.extend(trio.current_time())
+            with pytest.raises(Unavailable):
+                await ask(service)
+            await ask(own)
+            tasks.cancel_scope.cancel()
+
+    trio.run(main)
+    assert mandates == [mandate, None]

@@ -9,7 +9,8 @@ While a batch is in flight, the next one accumulates. If a batch in the names la
 recall, later batches overtake it: concurrent operations are unordered, and a caller that needs an
 order waits for one before issuing the next. The data lane is strictly FIFO, so a file's size and
 data are applied in order. Once sent, a sequence number is retried until it gets a result, even if
-the caller gave up, so the sequence has no gaps.
+the caller gave up, so the sequence has no gaps. A gateway's change takes effect only while its
+`Mandate` is valid, and fails when that is revoked.
 
 *Chained* operations are those already acknowledged to the application (`queue`). They are batched
 separately, and the shard skips the rest of a request after the first one that it refuses. The lane
@@ -37,6 +38,7 @@ An operation that a journal has made durable is never cancelled, and is retried 
 from __future__ import annotations
 
 import errno
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from itertools import chain, dropwhile, islice
@@ -52,6 +54,7 @@ from cfs.core.errors import (
     FsError,
     Locked,
     NotLeader,
+    Refused,
     Retryable,
     SessionExpired,
     StaleEpoch,
@@ -65,9 +68,11 @@ from cfs.fs.client.limits import Limits
 from cfs.fs.client.programs import CHANGES, USER, Program, Programs
 from cfs.fs.client.shards.backlog import Backlog
 from cfs.fs.client.shards.dependencies import depends_on, describe, may_remove_original
+from cfs.fs.client.shards.leader_clock import LeaderClock
 from cfs.fs.client.shards.lock_sets import LockSets
 from cfs.fs.client.shards.queue_log import LoggedOp, QueueLog
 from cfs.fs.client.shards.shapes import checked, fits
+from cfs.net.mandate import MANDATE, Mandate
 from cfs.net.tasks import try_start
 
 TRANSIENT_CODES = frozenset(
@@ -162,6 +167,7 @@ class PendingOp:
         "is_in_doubt",
         "is_unlocked",
         "log_key",
+        "mandate",
         "on_reply",
         "op",
         "program",
@@ -225,6 +231,7 @@ class PendingOp:
         """Whether it changes only timestamps, which are no part of the prefix that must remain."""
         self.before_send: Callable[[], Awaitable[None]] | None = None
         """Waits until it is known whether the operation must be cancelled."""
+        self.mandate: Mandate | None = None
         self.is_durable = False
         """Whether the shard's replicas have the operation in a journal."""
         self.at = 0
@@ -318,6 +325,7 @@ class Lane:
         self._sending: dict[trio.CancelScope, list[PendingOp]] = {}
         self.early: EarlyBatch | None = None
         self.lock_sets = LockSets()
+        self._leader_clock = LeaderClock()
         self._watching = False
         self._urgent = False
         self._ready = trio.Event()
@@ -341,6 +349,8 @@ class Lane:
         waiting = PendingOp(op, chained=chained, on_reply=on_reply)
         waiting.tentative, waiting.inos, waiting.versions = tentative, inos, versions
         waiting.tenure = tenure
+        if (mandate := MANDATE.get()) is not None and not chained and _needs_mandate(op):
+            waiting.mandate = mandate
         if isinstance(op, CHANGES):
             waiting.user = USER.get()
             program = waiting.program = self._programs.current()
@@ -433,15 +443,12 @@ class Lane:
         self._mark_failed(refusal)
         self._interrupt()
 
-    def cancel_abandoned(self) -> bool:
-        """Stop retrying the changes whose callers have given up; return whether there were any."""
-        kinds = (*CHANGES, meta.Lock, meta.UnlockHosts)
-        lost = {
-            w for w in self._in_flight if w.abandoned and not w.chained and isinstance(w.op, kinds)
-        }
-        error = DeadlineExceeded(f"shard {self._shard}: the caller has given up")
-        self.cancel(lambda waiting: error if waiting in lost else None)
-        return bool(lost)
+    def hold_back(self) -> bool:
+        """Interrupt the requests whose mandate has lapsed; return whether there were any."""
+        scopes = [scope for scope, part in self._sending.items() if _lapsed(part)]
+        for scope in scopes:
+            scope.cancel()
+        return bool(scopes)
 
     def cancel_program(self, program: int, locked: int, *, interrupts: bool) -> None:
         """Fail the pending changes of a fenced program; with `interrupts`, as `cancel` does.
@@ -700,15 +707,21 @@ class Lane:
     async def _send_part(self, part: list[PendingOp], first: int, acked: int) -> meta.MutateReply:
         """Send operations in one request, or raise if one of them must not run."""
         while True:
-            with trio.CancelScope() as scope:  # for `cancel` and `send_again`
+            with trio.CancelScope() as scope:  # for `cancel`, `send_again` and `hold_back`
                 self._sending[scope] = part
                 try:
                     await _check_sendable(part)
+                    while mandate := _lapsed(part):
+                        await mandate.confirm()
                     return await self._send(self._request(part, first, acked))
+                except Refused as refusal:
+                    if not self._leader_clock.learn(refusal):
+                        raise
                 finally:
                     del self._sending[scope]
 
     def _request(self, part: list[PendingOp], first: int, acked: int) -> meta.Mutate:
+        until = min((w.mandate.until for w in part if w.mandate), default=math.inf)
         return meta.Mutate(
             shard=self._shard,
             session=self._session,
@@ -719,6 +732,7 @@ class Lane:
             tentative=tuple(index for index, w in enumerate(part) if w.tentative),
             versions=first_versions(part),
             users=_users(part),
+            expires=None if until == math.inf else self._leader_clock.translate(until),
         )
 
     def _fail(self, waiting: PendingOp, error: CfsError, behind: list[PendingOp]) -> None:
@@ -756,6 +770,20 @@ class Lane:
                     continue
                 lost.append(waiting)
                 break
+
+
+def _needs_mandate(op: Any) -> bool:
+    """Return whether an operation could undo a change that a gateway's successor has made.
+
+    Chained operations and commits cannot, since they carry versions. A write can, if its `Acquire`
+    is late. The locks of this client's own session end with their files.
+    """
+    is_host_lock = isinstance(op, meta.Lock) and bool(op.host)
+    return is_host_lock or isinstance(op, (*CHANGES, meta.Acquire, meta.UnlockHosts))
+
+
+def _lapsed(part: list[PendingOp]) -> Mandate | None:
+    return next((w.mandate for w in part if w.mandate and not w.mandate.is_valid), None)
 
 
 async def _check_sendable(part: list[PendingOp]) -> None:

@@ -257,13 +257,13 @@ class Session:
             for lane in (state.data, state.names):
                 lane.cancel_program(program, locked, interrupts=not self.trusted(shard))
 
-    def cancel_abandoned(self) -> set[int]:
-        """Do `Lane.cancel_abandoned` in all lanes; return the nodes that may yet get a copy."""
+    def hold_back(self) -> set[int]:
+        """Do `Lane.hold_back` in all lanes; return the nodes that may yet get a copy."""
         return {
             node
             for shard, state in self._shards.items()
             for lane in (state.data, state.names)
-            if lane.cancel_abandoned()
+            if lane.hold_back()
             for node in self._router.voters(group_of(ShardId(shard)))
         }
 

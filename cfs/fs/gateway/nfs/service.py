@@ -24,6 +24,7 @@ from cfs.fs.gateway.served_volumes import ServedVolumes
 from cfs.fs.gateway.service import listen_address
 from cfs.net import listening
 from cfs.net.log import LOG
+from cfs.net.mandate import Mandate
 from cfs.net.oncrpc import portmap
 from cfs.net.oncrpc.dispatch import Dispatcher, Program
 from cfs.net.oncrpc.portmap import Binding, PortMapper, Registration
@@ -36,8 +37,6 @@ REGISTER_S = 10.0
 """The interval at which the registration is repeated, in case rpcbind has restarted."""
 FIRST_CHECK_S = 30.0
 """How long a starting gateway looks for the exported directories before it listens."""
-UNWINDING_S = 0.5
-"""How long cancelled calls may take to end. A takeover comes 1.5 s after the end of a lease."""
 MESSAGE_BYTES_MAX = TRANSFER_BYTES + 4096
 _ANY = "0.0.0.0"  # noqa: S104 - compared and registered, not bound
 
@@ -118,8 +117,8 @@ class NfsService:
             settings_index=self._settings_index,
         )
 
-    async def address_gained(self, address: str, is_leased: Callable[[], bool]) -> None:
-        self.server.resume(address, is_leased)
+    async def address_gained(self, address: str, mandate: Mandate) -> None:
+        self.server.resume(address, mandate)
         if self.serving and self._host not in {"", _ANY, address}:
             for port in self._ports:
                 self.server.listen(address, port)
@@ -129,11 +128,7 @@ class NfsService:
         self.locks.blocked.abandon(address)
         if address != self._host:
             self.server.stop_listening(address)
-        # The clients repeat their calls at the successor, so no copy may take effect later.
-        with trio.move_on_after(UNWINDING_S):
-            while self.server.has_calls(address):  # noqa: ASYNC110 - brief, and bounded
-                await trio.sleep(UNWINDING_S / 50)
-        self._disconnect(self._files.client.session.cancel_abandoned())
+        self._disconnect(self._files.client.session.hold_back())
 
     def _assemble(self, tasks: trio.Nursery) -> list[Binding]:
         files, exports, meter = self._files, self._exports, self.meter

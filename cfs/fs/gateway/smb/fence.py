@@ -8,7 +8,7 @@ end with the lease renewed, and its clients then keep their open files.
 from __future__ import annotations
 
 import errno
-import math
+from contextlib import suppress
 from functools import partial
 
 import trio
@@ -18,45 +18,51 @@ from cfs.fs.client.files import Files
 from cfs.fs.gateway.fuse.kernel.adapter import Table, resumed
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
-from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult
+from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult, PendingReply
 from cfs.fs.gateway.fuse.kernel.restrictions import CHANGES
+from cfs.net.mandate import Mandate, under
 
 _FENCED = (*CHANGES, Opcode.OPEN, Opcode.GETLK, Opcode.SETLK, Opcode.SETLKW)
 
 
 class Fence:
-    """The time until which the running Samba may use the mount, and the requests that wait."""
+    """The mandate under which the running Samba uses the mount, and the requests that wait."""
 
     def __init__(self, files: Files) -> None:
         self._client = files.client
-        self._until = -math.inf
-        self._resets = 0
-        self._changed = trio.Event()
+        self._mandate = Mandate()
 
     def open_until(self, until: float) -> None:
         """Admit requests, including the waiting ones, until a trio time."""
-        self._until = until
-        self._changed.set()
-        self._changed = trio.Event()
+        self._mandate.extend(until)
 
     def reset(self) -> None:
         """Fail the waiting requests, and hold back new ones; call when their Samba is killed."""
-        self._resets += 1
-        self.open_until(-math.inf)
+        self._mandate.revoke()
+        self._mandate = Mandate()
 
     def wrap(self, table: Table) -> Table:
         """Put a dispatch table behind the fence."""
         return table | {int(code): partial(self._admit, table[code]) for code in _FENCED}
 
     def _admit(self, handler: Handler, request: Request) -> HandlerResult:
-        if trio.current_time() < self._until:
-            return handler(request)
-        return self._wait(handler, request, bytes(request.data), self._resets)
+        mandate = self._mandate
+        if not mandate.is_valid:
+            return _finish(self._wait(handler, request, bytes(request.data), mandate), mandate)
+        with under(mandate):
+            reply = handler(request)
+        return reply if reply is None or isinstance(reply, bytes) else _finish(reply, mandate)
 
-    async def _wait(self, handler: Handler, request: Request, data: bytes, resets: int) -> bytes:
-        with trio.move_on_at(self._client.deadline()):
-            while resets == self._resets and trio.current_time() >= self._until:
-                await self._changed.wait()
-        if resets != self._resets or trio.current_time() >= self._until:
+    async def _wait(
+        self, handler: Handler, request: Request, data: bytes, mandate: Mandate
+    ) -> bytes:
+        with trio.move_on_at(self._client.deadline()), suppress(FsError):
+            await mandate.confirm()
+        if not mandate.is_valid:
             raise FsError(errno.EIO, "this gateway has lost its lease on the SMB shares")
         return await resumed(handler, request, data, self._client.receive_buffer)
+
+
+async def _finish(work: PendingReply, mandate: Mandate) -> bytes:
+    with under(mandate):
+        return await work

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -22,6 +22,7 @@ from cfs.fs.gateway.service import listen_address
 from cfs.fs.gateway.smb.samba import bind
 from cfs.net import listening
 from cfs.net.log import LOG
+from cfs.net.mandate import Mandate
 from cfs.net.tasks import open_tasks
 
 CONNECTIONS_MAX = 4096
@@ -53,7 +54,7 @@ class Forwarder:
         self._hosts: set[str] = set()
         self._listeners: dict[str, trio.socket.SocketType] = {}
         self._links: set[_Link] = set()
-        self._is_leased: dict[str, Callable[[], bool]] = {}
+        self._mandates: dict[str, Mandate] = {}
         self._reachable = False
         self._failure, self._failing_since = "", 0.0
         nursery.start_soon(self._watch)
@@ -91,9 +92,9 @@ class Forwarder:
         if self._hosts and (stream := await self._connect()) is not None:
             stream.socket.close()
 
-    def resume(self, address: str, is_leased: Callable[[], bool]) -> None:
+    def resume(self, address: str, mandate: Mandate) -> None:
         """Forward the connections to a service address only while its lease lasts."""
-        self._is_leased[address] = is_leased
+        self._mandates[address] = mandate
 
     def abandon(self, address: str) -> None:
         """Close the connections to a service address that has moved away."""
@@ -129,8 +130,8 @@ class Forwarder:
             with client, link.scope, suppress(OSError):
                 if (server := await self._connect()) is not None:
                     with server.socket:
-                        is_leased = self._is_leased.get(link.local, lambda: True)
-                        await _join(trio.SocketStream(client), server, is_leased)
+                        mandate = self._mandates.get(link.local)
+                        await _join(trio.SocketStream(client), server, mandate)
                     await self.probe()  # if Samba has died, the client must not get in again
         finally:
             self._links.remove(link)
@@ -177,7 +178,7 @@ class Forwarder:
 
 
 async def _join(
-    client: trio.SocketStream, server: trio.SocketStream, is_leased: Callable[[], bool]
+    client: trio.SocketStream, server: trio.SocketStream, mandate: Mandate | None
 ) -> None:
     """Copy in both directions until either side closes, or the lease ends.
 
@@ -186,7 +187,9 @@ async def _join(
 
     async def copy(source: trio.SocketStream, sink: trio.SocketStream) -> None:
         with suppress(trio.BrokenResourceError):
-            while (data := await source.receive_some(BUFFER_BYTES)) and is_leased():
+            while data := await source.receive_some(BUFFER_BYTES):
+                if mandate is not None and not mandate.is_valid:
+                    break
                 await sink.send_all(data)
         tasks.cancel_scope.cancel()
 

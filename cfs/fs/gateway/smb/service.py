@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from ipaddress import ip_address
 
@@ -43,6 +43,7 @@ from cfs.fs.gateway.smb.previous_versions import names_by_time
 from cfs.fs.gateway.smb.samba import Samba, SambaError
 from cfs.net import interfaces
 from cfs.net.log import LOG
+from cfs.net.mandate import Mandate
 from cfs.net.periodic import run_periodically
 from cfs.net.tasks import open_tasks
 from cfs.net.workers import Worker
@@ -66,11 +67,13 @@ class SmbService:
         configuration: Configuration,
         cluster: Callable[[], ClusterMap],
         poll: Callable[[Poll], Awaitable[PollReply]],
+        disconnect: Callable[[Collection[int]], None],
     ) -> None:
         """Prepare the SMB service, which takes sole ownership of the given file system client.
 
-        It closes `files` at the end.
+        It closes `files` at the end. `disconnect` discards the data that is queued for some nodes.
         """
+        self._disconnect = disconnect
         self._worker = Worker("smb", has_problem=True)
         self._files = files
         self._configuration = configuration
@@ -146,13 +149,13 @@ class SmbService:
             settings_index=self._applied_index,
         )
 
-    async def address_gained(self, address: str, is_leased: Callable[[], bool]) -> None:
+    async def address_gained(self, address: str, mandate: Mandate) -> None:
         """Record that this gateway has acquired a floating IP address for SMB clients.
 
         Unless a wildcard socket already accepts connections there, the forwarder soon does.
         """
         self._addresses.add(address)
-        self._forwarder.resume(address, is_leased)
+        self._forwarder.resume(address, mandate)
         with trio.move_on_after(SUPERVISE_S):  # its clients come next, and Samba may have left too
             await self._forwarder.probe()
 
@@ -329,6 +332,7 @@ class SmbService:
         self._adapter.fence.open_until(-math.inf)
         await self._samba.stop()
         self._adapter.fence.reset()
+        self._disconnect(self._files.client.session.hold_back())  # the lease may end early
 
     async def _run_samba(self, device: int, epoch: int) -> None:
         leased = trio.current_time() < self._leased_until

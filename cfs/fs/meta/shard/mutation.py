@@ -22,7 +22,7 @@ from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.api.locking import BLANKET
 from cfs.core.api.meta import Lease, OpResult
-from cfs.core.errors import FsError, Locked, NotLeader, PlanAgain, Unavailable, from_wire
+from cfs.core.errors import FsError, Locked, NotLeader, PlanAgain, Refused, Unavailable, from_wire
 from cfs.core.ids import Ino, shard_of
 from cfs.core.kv import Reader
 from cfs.core.leases.leader import needs_latch
@@ -68,6 +68,7 @@ class Mutations:
         """
         session = leader.table.require_session(request.session, peer)
         check_request(request, peer.scope)
+        _check_unexpired(leader, request)
         sent = request.ops
         if confinement.visible_volume(leader, peer) is not None:
             request = await self._confined.admit(leader, peer.scope, request)
@@ -186,6 +187,7 @@ class Mutations:
                     return leader.group.applied, answer
                 if not self._transactions.spans(leader, op):
                     break  # it no longer spans shards
+                _check_unexpired(leader, request)
                 result = await self._try_spanning(leader, session.session, seq, op)
             finally:
                 leader.latches.release(names)
@@ -284,6 +286,7 @@ class Mutations:
             if not leader.group.is_leader:
                 raise NotLeader(f"shard {leader.shard} moved", leader=leader.group.leader)
             session.check_not_lapsed()  # a new WRITE lease would vouch for its stale cache
+            _check_unexpired(leader, request)
             lock = (
                 unfinished(leader, acquired) or in_doubt(leader, _removed_directories(state, ops))
                 if leader.open_parts
@@ -360,6 +363,14 @@ class Mutations:
                     for attr in answer.attrs:
                         if attr.nlink == 0 and attr.ino not in gone:
                             leader.orphaned(attr.ino, lingers=_lingers(leader, op, attr))
+
+
+def _check_unexpired(leader: ShardLeader, request: meta.Mutate) -> None:
+    """Raise Refused if a gateway's successor may have answered the calls behind a request."""
+    if request.expires is not None:
+        (term, until_ms), now_ms = request.expires, int(trio.current_time() * 1000)
+        if term != leader.term or now_ms >= until_ms:
+            raise Refused("the request has expired; send it again", clock=(leader.term, now_ms))
 
 
 def _keep_reads(leader: ShardLeader, session: Session, ops: Sequence[Any]) -> None:

@@ -15,19 +15,22 @@ LATE = (ADDRESS, 2049, "192.0.2.9", 700)
 
 
 class Nfs:
+    def __init__(self):
+        self.mandates = []
+
     def report(self):
         return ServiceReport(protocol="nfs", listen=":2049", clients=())
 
-    async def address_gained(self, address, is_leased):
-        pass
+    async def address_gained(self, address, mandate):
+        self.mandates.append(mandate)
 
     async def address_lost(self, address):
-        pass
+        assert self.mandates[-1].is_revoked
 
 
 @pytest.mark.parametrize("reason", ["maintenance", "stop", "cut off", "new leader"])
 def test_a_client_that_connects_at_the_last_moment_is_reset(monkeypatch, reason):
-    established, tickled = [], []
+    established, tickled, nfs = [], [], Nfs()
 
     async def in_this_thread(function, *arguments):
         return function(*arguments)
@@ -53,7 +56,7 @@ def test_a_client_that_connects_at_the_last_moment_is_reset(monkeypatch, reason)
                     raise CfsError("no answer")
                 return leader.heartbeat(trio.current_time(), name, heartbeat, [ADDRESS])
 
-            return failover.Failover([Nfs()], send, version="")
+            return failover.Failover([nfs], send, version="")
 
         first, second = gateway("a"), gateway("b")
         async with trio.open_nursery() as tasks:
@@ -73,6 +76,7 @@ def test_a_client_that_connects_at_the_last_moment_is_reset(monkeypatch, reason)
                     leader = AddressLeases(trio.current_time())
             await trio.sleep(15)
             assert list((first if reason == "new leader" else second).held) == [ADDRESS]
+            assert [mandate.is_valid for mandate in nfs.mandates] == [False, True]
             tasks.cancel_scope.cancel()
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

@@ -18,6 +18,7 @@ def new_service():
         configuration=mock.Mock(host="127.0.0.1", port=445),
         cluster=lambda: mock.Mock(cluster_id=bytes(16)),
         poll=mock.AsyncMock(),
+        disconnect=mock.Mock(),
     )
 
 
