@@ -15,6 +15,8 @@ from hashlib import blake2b
 from ipaddress import IPv4Address, ip_address
 
 HOST_BIT = 1 << 63
+PID_MASK = 0xFFFF_FFFF
+"""The bits above these mark a lock that was granted after a wait, and can be undone."""
 _IPV6_BIT = 1 << 62
 _NAME_BITS = 24
 

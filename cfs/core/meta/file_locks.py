@@ -16,12 +16,14 @@ import errno
 import stat
 from collections.abc import Iterator, Sequence
 
+from msgspec.structs import replace
+
 from cfs.core.api.locking import BLANKET, OFFSET_MAX, UnlockHosts
 from cfs.core.api.meta import Attr, Lock, LockHolder, LockKind
 from cfs.core.errors import FsError
 from cfs.core.ids import ALL_VOLUMES
 from cfs.core.kv import Reader, prefix_end
-from cfs.core.lock_hosts import is_host
+from cfs.core.lock_hosts import PID_MASK, is_host
 from cfs.core.meta import keys, leases
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.records import PRESENT, RANGES, Present, Range, Ranges
@@ -89,6 +91,15 @@ def holders(kv: Reader, ino: int, *, flock: bool) -> Iterator[LockHolder]:
                 pid=r.pid,
                 flock=flock,
             )
+
+
+def without_unsafe_mark(kv: Reader, op: Lock) -> Lock:
+    """Drop the mark from an NFS client's grant if undoing it would end one of its earlier locks."""
+    if op.host and op.pid > PID_MASK:
+        for held in holders(kv, op.ino, flock=op.flock):
+            if _is_own(held, op.host, op.owner) and overlaps(held, op.start, op.end, _WRITE):
+                return replace(op, pid=op.pid & PID_MASK)
+    return op
 
 
 def of_others(kv: Reader, ino: int, session: int) -> Iterator[LockHolder]:

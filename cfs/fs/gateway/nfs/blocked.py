@@ -6,7 +6,8 @@ rejects it or cancels the request, never after a timeout: the client may be usin
 
 Requests are not stored. Clients repeat a blocked request (Linux every 30 s), which covers a lost
 callback and a failover. From feature level 7, a lock that was granted here is marked in its stored
-`pid`, so that any gateway can undo the grant when the client cancels its request.
+`pid`, so that any gateway can undo the grant when the client cancels its request. A grant that
+converts or extends one of the client's locks loses the mark, and stays until the client unlocks.
 """
 
 from __future__ import annotations
@@ -112,8 +113,7 @@ class BlockedLocks:
         if request is not None:
             await self._withdraw(request)
         elif self._marks():
-            undo = replace(op, kind=int(LockKind.NONE), only_pid=_mark(op))
-            await owners.release(self._locks, undo)
+            await owners.release(self._locks, self._undoing(op))
 
     async def answered(self, origin: Origin, cookie: bytes, *, accepted: bool) -> None:
         """Handle a client's response to the GRANTED callback."""
@@ -175,7 +175,10 @@ class BlockedLocks:
         if not request.decided.is_set():
             await request.decided.wait()
         if request.granted:
-            await self._locks.set(replace(request.op, kind=int(LockKind.NONE)))
+            await self._locks.set(self._undoing(request.op))
+
+    def _undoing(self, op: Lock) -> Lock:
+        return replace(op, kind=int(LockKind.NONE), only_pid=_mark(op) if self._marks() else 0)
 
     def _forget(self, request: _Request) -> None:
         request.scope.cancel()

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from cfs.core import levels
 from cfs.core.api.locking import OFFSET_MAX, Lock, LockKind, UnlockHosts
 from cfs.core.errors import CfsError, FsError
-from cfs.core.lock_hosts import host_id
+from cfs.core.lock_hosts import PID_MASK, host_id
 from cfs.core.meta import access
 from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import SNAPSHOT_BIT
@@ -149,7 +149,7 @@ class LockManager:
         extent = [holder.start, 0 if holder.end == OFFSET_MAX else holder.end - holder.start + 1]
         if call.version < 4:
             extent = [min(number, 0xFFFF_FFFF) for number in extent]
-        owner = u32(holder.kind == LockKind.WRITE) + u32(holder.pid & 0xFFFF_FFFF) + opaque(b"")
+        owner = u32(holder.kind == LockKind.WRITE) + u32(holder.pid & PID_MASK) + opaque(b"")
         return cookie + u32(Status.DENIED) + owner + _range(call).pack(*extent)
 
     async def _lock(self, call: Call) -> bytes:

@@ -43,7 +43,7 @@ from cfs.core.api.meta import (
 )
 from cfs.core.errors import FsError, NotLeader
 from cfs.core.lock_hosts import is_host
-from cfs.core.meta import read
+from cfs.core.meta import file_locks, read
 from cfs.fs.meta.leases.leases import LeaseTable
 from cfs.fs.meta.leases.recalls import Recalls
 from cfs.fs.meta.leases.revocations import Revocations
@@ -246,7 +246,12 @@ class LockQueue:
     # --- effects of client operations on waiters
 
     def in_order(self, session: int, ops: Sequence[Any]) -> Sequence[Any]:
-        """Mark lock operations that would jump the queue, so that they are refused."""
+        """Mark lock operations that would jump the queue, so that they are refused.
+
+        This also applies `file_locks.without_unsafe_mark`.
+        """
+        state = self._group.state
+        ops = [file_locks.without_unsafe_mark(state, o) if _acquires(o) else o for o in ops]
         if not self._queues:
             return ops
         return tuple(
