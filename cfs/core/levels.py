@@ -50,7 +50,10 @@ TABLE = {
     12: "the protections for one machine and slow links in docs/upgrade-reference.md",
     13: "S3 users, groups and policies, and more in docs/upgrade-reference.md",
     14: "the protections against stale state in docs/upgrade-reference.md",
+    15: "NFS receipts that name the created inode",
 }
+RECEIPT_INODES = 15
+"""From this level, the receipt of an NFS call names the inode that it has created."""
 UPLOAD_REPORTS = 14
 """From this level, a client reports its uploads, and loses a recalled file that it cannot store."""
 SILENT_WRITERS = 14

@@ -25,7 +25,7 @@ from tests.guests.gateways import SERVICE, Rig
 from tests.guests.network import SUBNET
 from tests.guests.servers import CFS
 from tests.system import nfs_wire as rpc
-from tests.system.cluster import LENIENT, RELEASE_MOUNTS, full, run, until
+from tests.system.cluster import LENIENT, RELEASE_MOUNTS, full, paused, run, until
 from tests.system.libnfs import DENIED, GRANTED, Client, Locker
 from tests.system.nfs_wire import MOUNT, NFS, NFSACL, NLM, NO_ATTRIBUTES, Wire, pack, word
 from tests.unit.seeds import rare
@@ -264,6 +264,39 @@ def test_a_retransmission_to_any_gateway_takes_effect_once(rig, here, top):
         assert second.status(rpc.CREATE, top, b"f", 2, 1, 2) == errno.EEXIST
         assert second.status(rpc.REMOVE, top, b"f", xid=xid) == 0
     assert [path.name for path in here.iterdir()] == ["f"]
+
+
+@pytest.mark.acceptance
+def test_a_retransmitted_creation_never_returns_another_inode_of_that_name(rig, here, top):
+    os.setxattr(here, SPREAD_XATTR, b"1")
+    first, second = (Wire(gateway.host.address) for gateway in rig.gateways)
+    names = (b"%d" % number for number in itertools.count())
+
+    def repeat(procedure, *arguments, meanwhile):
+        """Return the status of the repetition, and whether it has the first reply's handle."""
+        message = rpc.message(NFS, procedure, pack(top, name := next(names), *arguments))
+        reply = first.exchange(message)
+        meanwhile(here / name.decode())
+        again = second.exchange(message)
+        return word(again, 1), again[4:48] == reply[4:48]
+
+    def move(path):
+        path.rename(f"{path}.moved")
+
+    def replace(path):
+        move(path)
+        path.write_text("another user's")
+
+    with first, second:
+        for meanwhile in move, replace:
+            for how in 0, 1:
+                assert repeat(rpc.CREATE, how, *NO_ATTRIBUTES, meanwhile=meanwhile) == (0, True)
+            for _ in range(4):  # in both shards
+                assert repeat(rpc.MKDIR, *NO_ATTRIBUTES, meanwhile=meanwhile) == (0, True)
+        exclusive = rpc.CREATE, 2, 1, 1
+        assert repeat(*exclusive, meanwhile=Path.stat) == (0, True)
+        assert repeat(*exclusive, meanwhile=replace) == (errno.EEXIST, False)
+        assert repeat(*exclusive, meanwhile=move) == (0, False)  # Linux reuses verifiers
 
 
 def test_locks_exclude_the_mount_and_end_when_their_client_reboots(rig, ann, here):
@@ -561,7 +594,7 @@ def test_a_suspended_gateway_loses_its_address_and_changes_its_verifier(
 
 
 @pytest.mark.acceptance
-@pytest.mark.parametrize("change", ["chmod", "unlock"])
+@pytest.mark.parametrize("change", ["chmod", "unlock", "stalled unlock"])
 def test_a_cut_off_gateway_withdraws_the_call_that_its_successor_answers(rig, ann, here, change):
     (here / "f").write_bytes(b"x")  # with the file's lease, the gateway would send nothing
     os.chown(here / "f", ANN, ANN)
@@ -570,22 +603,27 @@ def test_a_cut_off_gateway_withdraws_the_call_that_its_successor_answers(rig, an
     late = {
         "chmod": rpc.message(NFS, rpc.SETATTR, pack(file, 1, 0o666, 0, 0, 0, 0, 0, 0)),
         "unlock": rpc.message(NLM, 4, pack(b"c", b"holder", file, b"owner", 7, 0, 0, 0, 0)),
-    }[change]
+    }[change.removeprefix("stalled ")]
     neighbour = f"{rig.hub.address} dev eth0"
-    with Wire(SERVICE) as stale:
+    with Wire(SERVICE) as stale, contextlib.ExitStack() as stall:
         assert stale.status(rpc.GETATTR, file) == 0
         # Its packets are lost, while its kernel keeps them for retransmission.
         gateway.host.ip(f"neigh replace {neighbour} lladdr 02:00:00:00:99:99 nud permanent")
         try:
             stale.socket.sendall(pack(1 << 31 | len(late)) + late)
+            if change == "stalled unlock":  # the process cannot reset its connection then
+                time.sleep(0.3)
+                stall.enter_context(paused(gateway.process.pid))
             until(lambda: rig.serving() is not gateway, seconds=60, what="the address moves")
             with Wire(SERVICE) as again:
                 assert word(again.exchange(late)) == 0
                 assert again.status(rpc.SETATTR, file, 1, 0o604, 0, 0, 0, 0, 0, 0) == 0
-            assert is_locked(here / "f") == (change != "unlock")
+            assert is_locked(here / "f") == (change == "chmod")
             assert holder.lock(file) == GRANTED
         finally:
             gateway.host.ip(f"neigh delete {neighbour}")
+        if change == "stalled unlock":
+            time.sleep(8)  # its kernel retransmits after 6.2 s and 12.6 s
     with Wire(gateway.host.address) as direct:  # these queue behind whatever it still sends
         assert direct.status(rpc.SETATTR, file, 0, 0, 0, 0, 1, 0, 0) == 0
         other = pack(b"c", b"other", file, b"owner", 7, 0, 0, 0, 0)

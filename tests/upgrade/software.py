@@ -32,6 +32,7 @@ PREVIOUS = {
     11: "3d61758f",
     12: "07acd77d",
     13: "ef4daf78",
+    14: "b66f4a12",
 }
 """The last commit at each later feature level, beside whose nodes this version must run."""
 RELEASED = 11

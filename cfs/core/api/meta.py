@@ -58,7 +58,14 @@ from cfs.core.api.session import RenewReply as RenewReply
 from cfs.core.api.xattr import GetXattr as GetXattr
 from cfs.core.api.xattr import ListXattr as ListXattr
 from cfs.core.api.xattr import XattrReply as XattrReply
-from cfs.core.levels import LAST_WRITERS, NOTIFICATIONS, RETURNING_CLIENTS, WHOLE_FILES, Since
+from cfs.core.levels import (
+    LAST_WRITERS,
+    NOTIFICATIONS,
+    RECEIPT_INODES,
+    RETURNING_CLIENTS,
+    WHOLE_FILES,
+    Since,
+)
 
 
 class Lease(enum.IntEnum):
@@ -156,6 +163,8 @@ class Create(Op, frozen=True, kw_only=True, tag="create"):
     """Makes the operation exactly-once across gateways; see `cfs.core.meta.receipts`."""
     volume: Annotated[int, Since(7)] = 0
     """If not 0, the new directory is this volume's root. Only metadata nodes may set it."""
+    in_receipt: Annotated[bool, Since(RECEIPT_INODES)] = False
+    """Whether the receipt for `request_id` names the new inode."""
 
 
 class Unlink(Op, frozen=True, kw_only=True, tag="unlink"):

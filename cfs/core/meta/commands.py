@@ -547,6 +547,8 @@ class TxnDecide(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
     """The receipt to store with a commit; see `receipts`."""
     event_clock: Annotated[int, levels.Since(levels.NOTIFICATIONS)] = 0
     """The latest `Prepared.event_clock` of the other parts."""
+    created: Annotated[int, levels.Since(levels.RECEIPT_INODES)] = 0
+    """The new directory in another shard, for the receipt."""
 
 
 class TxnFinish(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="finish"):

@@ -18,7 +18,7 @@ from cfs.core.errors import FsError
 from cfs.core.kv import Reader
 from cfs.core.meta import keys
 from cfs.core.meta.draft import Draft
-from cfs.core.meta.records import PRESENT, Present
+from cfs.core.meta.records import RECEIPT, Receipt
 
 ID_BYTES = 16
 KEEP_NS = 300 * 10**9
@@ -39,11 +39,16 @@ def exists(kv: Reader, request_id: bytes) -> bool:
 
 
 def check_new(kv: Reader, request_id: bytes) -> None:
-    """Raise EALREADY if the request has taken effect before, or EINVAL for an invalid id."""
+    """Raise EALREADY if the request has taken effect before, or EINVAL for an invalid id.
+
+    EALREADY has the created inode in `detail["created"]`, if the receipt names it.
+    """
     if len(request_id) != ID_BYTES:
         raise FsError(errno.EINVAL, f"a request id has {ID_BYTES} bytes")
-    if exists(kv, request_id):
-        raise FsError(errno.EALREADY, "the request has already taken effect")
+    if (value := kv.get(keys.receipt(request_id))) is not None:
+        # The error is stored as an answer, so at earlier levels it must have no further detail.
+        detail = {"created": ino} if (ino := RECEIPT.decode(value).ino) else {}
+        raise FsError(errno.EALREADY, "the request has already taken effect", **detail)
 
 
 def store(draft: Draft, request_id: bytes) -> None:
@@ -52,6 +57,11 @@ def store(draft: Draft, request_id: bytes) -> None:
     for key, _ in list(islice(draft.scan(keys.receipt_by_age(0, b""), horizon), 2)):
         draft.delete(key)
         draft.delete(keys.receipt(key[-ID_BYTES:]))
-    value = PRESENT.encode(Present(draft.now), draft.state.epoch)
+    value = RECEIPT.encode(Receipt(draft.now), draft.state.epoch)
     draft.put(keys.receipt(request_id), value)
     draft.put(keys.receipt_by_age(draft.now, request_id), value)
+
+
+def name_inode(draft: Draft, request_id: bytes, ino: int) -> None:
+    """Add the created inode to the receipt that has just been stored."""
+    draft.put(keys.receipt(request_id), RECEIPT.encode(Receipt(draft.now, ino), draft.state.epoch))

@@ -300,6 +300,13 @@ class Present(msgspec.Struct, frozen=True, array_like=True):
     hlc: int
 
 
+class Receipt(msgspec.Struct, frozen=True, array_like=True):
+    """The time at which an NFS call took effect, and the inode that it created, if known."""
+
+    hlc: int
+    ino: Annotated[int, levels.Since(levels.RECEIPT_INODES)] = 0
+
+
 class Lock(msgspec.Struct, frozen=True, array_like=True):
     """A cross-shard transaction's lock on a directory entry or inode.
 
@@ -548,6 +555,7 @@ LOST_DELEGATIONS = Codec(LostDelegations)
 RANGES = Codec(Ranges)
 CHECKPOINT = Codec(Checkpoint)
 PRESENT = Codec(Present)
+RECEIPT = Codec(Receipt)
 LOCK = Codec(Lock)
 PINS = Codec(Pins)
 CONDEMNATION = Codec(Condemnation)

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from cfs.core.api.meta import (
     Acquire,
     Commit,
+    Create,
     OpResult,
     ReserveInos,
 )
@@ -334,6 +335,8 @@ def _apply(draft: Draft, session: int, seq: int, op: ClientOp) -> OpResult:
             receipts.store(draft, request_id)
         outcome = OPERATIONS[type(op)].apply(draft, session, op)
         result = OpResult(ino=outcome) if isinstance(outcome, int) else OpResult(attrs=outcome)
+        if request_id and type(op) is Create and op.in_receipt:
+            receipts.name_inode(draft, request_id, result.attrs[0].ino)
         if type(op) is Acquire:
             own = tuple(last_writer.own_since(draft.inode(a.ino), session) for a in result.attrs)
             result = replace(result, own_since=own if any(own) else ())

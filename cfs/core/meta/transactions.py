@@ -190,6 +190,8 @@ def _answer(draft: Draft, command: TxnDecide) -> int:
     sessions.record(draft, command.session, command.seq, command.answer)
     if command.commit and command.request_id:
         receipts.store(draft, command.request_id)
+        if command.created:
+            receipts.name_inode(draft, command.request_id, command.created)
     return command.seq
 
 

@@ -500,6 +500,7 @@ class Names:
             umask=umask,
             caller=caller,
             request_id=request_id,
+            in_receipt=bool(request_id) and client.router.level() >= levels.RECEIPT_INODES,
         )
         created = await client.local.create(op, client.deadline())
         if created is not None:

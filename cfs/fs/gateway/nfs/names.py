@@ -166,8 +166,8 @@ class Names:
         """
         arguments = parent, name, stat.S_IFREG, NewAttributes()
         with suppress_errno(errno.ENOENT):
-            return await self._make(call.fingerprint(with_xid=False), *arguments)
-        # Linux reuses a verifier within one clock tick, and the first file is already gone.
+            return await self._make(call.fingerprint(with_xid=False), *arguments, may_move=False)
+        # Linux reuses a verifier within one clock tick, and the first file has lost the name.
         return await self._make(call.fingerprint(), *arguments)
 
     async def _make(
@@ -180,11 +180,12 @@ class Names:
         *,
         path: bytes = b"",
         rdev: int = 0,
+        may_move: bool = True,
     ) -> bytes:
         files, caller = self._files, parent.caller
         private = 0o700 if kind == stat.S_IFDIR else 0o600
-        created = await _once(
-            files.create(
+        try:
+            attr, _ = await files.create(
                 parent.attr.ino,
                 name,
                 kind | (private if new.mode is None else new.mode),
@@ -195,15 +196,33 @@ class Names:
                 caller=caller,
                 request_id=request_id,
             )
-        )
-        attr = (
-            created[0][0] if created else await files.lookup(parent.attr.ino, name, caller=caller)
-        )
+            changes = 1
+        except FsError as error:
+            if error.errno != errno.EALREADY:
+                raise
+            created, changes = error.detail.get("created", 0), 0
+            attr = await self._created_before(created, parent, name, may_move=may_move)
         rest = new._replace(mode=None, size=(new.size or None) if kind == stat.S_IFREG else None)
         if caller.uid:  # a squashed client names an owner that it may not set
             rest = rest._replace(uid=None, gid=new.gid if new.gid in caller.groups else None)
         attr = await set_attributes(files, attr, _not_yet_set(rest, attr), caller)
-        return await self._made(parent, attr, changes=len(created))
+        return await self._made(parent, attr, changes=changes)
+
+    async def _created_before(
+        self, ino: int, parent: Target, name: bytes, *, may_move: bool
+    ) -> Attr:
+        """Return the inode that a repeated call has created; `ino` is 0 if its receipt lacks it.
+
+        Without `may_move`, this raises ENOENT if the inode has lost the name.
+        """
+        if ino and may_move:
+            with suppress_errno(errno.ENOENT, errno.ESTALE):
+                return await self._files.getattr(ino)
+            raise FsError(errno.EAGAIN)  # it has been removed, so the client makes a new call
+        attr = await self._files.lookup(parent.attr.ino, name, caller=parent.caller)
+        if ino not in {0, attr.ino}:
+            raise FsError(errno.ENOENT)
+        return attr
 
     async def _made(self, parent: Target, attr: Attr, *, changes: int) -> bytes:
         handle = TRUE + opaque(self._exports.handle(parent.export, attr))

@@ -203,6 +203,7 @@ class Transactions:
                     steps=tuple(txn_plan.steps.get(leader.shard, ())),
                     request_id=request_id,
                     event_clock=clock,
+                    created=new if request_id and leader.level >= levels.RECEIPT_INODES else 0,
                 ),
             )
             if isinstance(decided, results.Failed):

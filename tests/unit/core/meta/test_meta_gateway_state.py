@@ -3,6 +3,7 @@
 import errno
 
 import pytest
+from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api.locking import Lock, LockKind, UnlockHosts
@@ -40,6 +41,16 @@ def test_only_a_successful_request_leaves_a_receipt_and_old_ones_expire():
     world.ops(create(2), create(3))
     left = [key[-16:] for key, _ in world.kvs[0].scan(b"Q", b"S")]
     assert left == [create(2).name, create(3).name] * 2
+
+
+@pytest.mark.parametrize("in_receipt", [False, True])
+def test_a_receipt_names_the_created_inode_only_if_the_operation_asks(in_receipt):
+    world, op = World(), replace(create(0), in_receipt=in_receipt)
+    ino = world.op(op)[0].ino
+    with pytest.raises(FsError) as raised:
+        world.op(op)
+    assert raised.value.detail == ({"created": ino} if in_receipt else {})
+    assert levels.needed(op) == (15 if in_receipt else 4)
 
 
 def test_host_locks_end_only_with_their_host():

@@ -219,6 +219,8 @@ RECORDS = {
         records.PINS.encode(records.Pins((records.Pin(b"t", 1, True),)), 0),
         "0100000000919193c4017401c3",
     ),
+    "receipt": (records.RECEIPT.encode(records.Receipt(9), 0), "01000000009109"),
+    "receipt of a creation": (records.RECEIPT.encode(records.Receipt(9, 7), 0), "0100000000920907"),
     "deleted": (records.DELETED.encode(records.Deleted(9), 0), "01000000009109"),
     "decision": (
         intents.DECISION.encode(intents.Decision(True, 1, 2, 3, 4), 0),

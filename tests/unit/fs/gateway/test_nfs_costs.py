@@ -20,9 +20,9 @@ from tests.unit.fs.client.world import run
 UNCHECKED, EXCLUSIVE, FILE_SYNC = 0, 2, 2
 
 
-def call(procedure, *values):
+def call(procedure, *values, **options):
     origin = Origin("127.0.0.1", 700, "127.0.0.1", tcp=True)
-    return decode_call(message(NFS, procedure, pack(*values), uid=0), origin)
+    return decode_call(message(NFS, procedure, pack(*values), uid=0, **options), origin)
 
 
 async def exported(files, top):
