@@ -166,6 +166,9 @@ class Server:
         # of resetting the connection that they had with another gateway.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, listening.RESET_ON_CLOSE)
         origin = Origin(address, port, sock.getsockname()[0], tcp=True)
+        if (mandate := self._mandates.get(origin.local)) and mandate.is_revoked:
+            sock.close()  # it came after `abandon`, and would swallow calls in the same way
+            return
         connection = _Connection(sock, origin, self._limit)
         self._connections.add(connection)
         if not known:

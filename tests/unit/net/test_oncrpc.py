@@ -167,6 +167,11 @@ def test_calls_to_a_service_address_run_only_under_its_mandate(monkeypatch):
     async def ask(address):
         await client.call(client.Target((address, port)), 1, 2, 3, b"")
 
+    async def connect_and_stay_silent(address):
+        with trio.socket.socket() as sock:
+            await sock.connect((address, port))
+            await sock.recv(1)
+
     async def main():
         dispatcher = Dispatcher({1: {2: {3: Procedure(handle)}}})
         async with trio.open_nursery() as tasks:
@@ -178,6 +183,9 @@ def test_calls_to_a_service_address_run_only_under_its_mandate(monkeypatch):
             mandate.extend(trio.current_time())
             with pytest.raises(Unavailable):
                 await ask(service)
+            mandate.revoke()
+            with pytest.raises(OSError, match="reset"), trio.fail_after(60):
+                await connect_and_stay_silent(service)
             await ask(own)
             tasks.cancel_scope.cancel()
 
