@@ -3,10 +3,13 @@
 import contextlib
 import random
 import subprocess
+import time
 
 import pytest
 
+from cfs.core.api.smb import POLL_S
 from tests.guests.gateways import SERVICE, Rig
+from tests.guests.network import address_of
 from tests.system.cluster import paused, until
 from tests.system.samba import PASSWORD, needs, smbclient, smbclient_words
 
@@ -119,3 +122,27 @@ def test_a_gateway_that_returns_from_a_stall_drops_the_files_that_it_held(rig):
         send("mkdir late", "NT_STATUS")
     assert not (rig.data / "late").exists()
     assert roles(rig) == [standby, server]
+
+
+def test_the_open_files_of_a_hung_forwarder_end_with_its_service_address(rig):
+    addresses = SERVICE, address_of(101)
+    rig.admin("gateway", "address", "add", addresses[1])  # so that each gateway gets one
+    server, standby = roles(rig)
+
+    def forwarded():
+        shown = standby.host.ip("address show")
+        return next((address for address in addresses if f"{address}/32" in shown), None)
+
+    wait_for_share(rig, address := until(forwarded, seconds=90, what="a forwarded address"))
+    own = server.host.address
+    client(rig, own, f"put {__file__} moved; put {__file__} stayed")
+    with session(rig, address) as send_forwarded, session(rig, own) as send_direct:
+        send_forwarded("open moved", "for read/write fnum")
+        send_direct("open stayed", "for read/write fnum")
+        time.sleep(3 * POLL_S)
+        assert "SHARING_VIOLATION" in client(rig, own, "del moved")
+        with paused(standby.process.pid):
+            until(
+                lambda: "NT_STATUS" not in client(rig, own, "del moved"), seconds=60, what="a close"
+            )
+            assert "SHARING_VIOLATION" in client(rig, own, "del stayed")

@@ -124,6 +124,8 @@ class Poll(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """With `host`, where other gateways would reach this gateway's Samba."""
     resigns: bool = False
     """Whether the gateway runs no Samba and does not want the lease."""
+    forwarded: tuple[tuple[str, int], ...] = ()
+    """The addresses and ports from which it forwards the clients of its service addresses."""
 
 
 class PollReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -139,6 +141,8 @@ class PollReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The holder of the lease, without a name if there is none. None below feature level 7."""
     index: int = 0
     """The index in the root group's log at which the table was read; 0 from an older leader."""
+    stranded: tuple[tuple[str, int], ...] = ()
+    """For the holder, the last `Poll.forwarded` of the gateways that are down."""
 
 
 def share_key(name: str) -> str:

@@ -42,6 +42,8 @@ _KEEPALIVE = {socket.TCP_KEEPIDLE: 10, socket.TCP_KEEPINTVL: 5, socket.TCP_KEEPC
 class _Link:
     local: str
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    source: tuple[str, int] | None = None
+    """The address and port from which it reaches the server."""
 
 
 class Forwarder:
@@ -64,6 +66,11 @@ class Forwarder:
         """Why the server has been unreachable for a while, or ""."""
         lasting = self._hosts and trio.current_time() > self._failing_since + UNREACHABLE_S
         return self._failure if lasting else ""
+
+    @property
+    def sources(self) -> tuple[tuple[str, int], ...]:
+        """The peers as which the server sees the clients of this gateway's service addresses."""
+        return tuple(k.source for k in self._links if k.source and k.local in self._mandates)
 
     def listen_at(self, hosts: Collection[str]) -> None:
         """Accept connections at exactly these addresses; "" is all. Raises SambaError.
@@ -130,6 +137,7 @@ class Forwarder:
             with client, link.scope, suppress(OSError):
                 if (server := await self._connect()) is not None:
                     with server.socket:
+                        link.source = server.socket.getsockname()[:2]
                         mandate = self._mandates.get(link.local)
                         await _join(trio.SocketStream(client), server, mandate)
                     await self.probe()  # if Samba has died, the client must not get in again

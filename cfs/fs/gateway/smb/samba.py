@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Collection
+from ipaddress import ip_address
 from pathlib import Path
 
 import msgspec
@@ -186,8 +187,8 @@ class Samba:
         self._table = table
 
     async def disconnect(self, peers: Collection[tuple[str, int]]) -> None:
-        """End the connections from these IPv4 addresses and ports, which releases their locks."""
-        if names := {f"ipv4:{host}:{port}" for host, port in peers}:
+        """End the connections from these IP addresses and ports, which releases their locks."""
+        if names := {f"ipv{ip_address(host).version}:{host}:{port}" for host, port in peers}:
             _terminate([row for row in await self._sessions() if row.hostname in names])
 
     async def _enter_domain(self) -> bool:

@@ -252,8 +252,11 @@ class SmbService:
             host=self._configuration.host or await self._own_address(),
             port=self._configuration.port,
             resigns=resigns,
+            forwarded=self._forwarder.sources if self._addresses else (),
         )
         reply = await self._call(request)
+        if reply.stranded:
+            self._stranded |= self._peers(None).intersection(reply.stranded)
         self._leased_until = sent + LEASE_S - WITHDRAW_S if reply.leased else -math.inf
         self._server, self._adapter.macs = reply.server, reply.server is not None
         self._renew_fence()

@@ -40,7 +40,7 @@ class Access:
             entropy=entropy,
             require_gateway=gateways.require_for_volumes,
         )
-        smb = SmbCommands(replica, vault, in_maintenance, gateways.require_for_volumes)
+        smb = SmbCommands(replica, vault, in_maintenance, gateways)
         tokens = ApiTokenCommands(replica, vault, entropy)
         self.reviews = Reviews(runtime)
         self.features = (

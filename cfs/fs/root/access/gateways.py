@@ -89,14 +89,18 @@ class Gateways:
             admin.GatewayAllowVolumes: self._allow_volumes,
         }
 
+    def is_down(self, name: str) -> bool:
+        """Return whether a gateway has been silent for so long that it has no service address."""
+        leases, now = self._leases(), trio.current_time()
+        return now >= leases.settled_at and not leases.is_up(now, name)
+
     def status(self) -> tuple[tuple[GatewayStatus, ...], tuple[AddressStatus, ...]]:
         """Return the state of every registered gateway and floating IP address."""
         registry, leases, now = self._registry.get(), self._leases(), trio.current_time()
 
         def gateway(name: str) -> GatewayStatus:
             if not leases.is_up(now, name):
-                state = "unknown" if now < leases.settled_at else "down"
-                return GatewayStatus(name=name, state=state)
+                return GatewayStatus(name=name, state="down" if self.is_down(name) else "unknown")
             last = leases.gateways[name].heartbeat
             return GatewayStatus(
                 name=name,

@@ -25,6 +25,7 @@ from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.formats import Format
 from cfs.core.root.smb_lease import SmbLease
 from cfs.fs.root.access import smb_domain
+from cfs.fs.root.access.gateways import Gateways
 from cfs.fs.root.access.volumes import ALLOW_ADVICE, name_of, number_at, number_of
 from cfs.fs.root.cluster.keys import admission
 from cfs.fs.root.runtime.dispatcher import Table
@@ -54,10 +55,11 @@ class SmbCommands:
         replica: RootReplica,
         vault: Vault,
         in_maintenance: Callable[[], frozenset[str]],
-        require_gateway: Callable[[str], None],
+        gateways: Gateways,
     ) -> None:
-        """`require_gateway` raises Refused if a protocol's gateways cannot serve volumes."""
-        self._require_gateway = require_gateway
+        self._gateways = gateways
+        self._forwarded: dict[str, tuple[tuple[str, int], ...]] = {}
+        """The last `Poll.forwarded` of each gateway."""
         self._in_maintenance = in_maintenance
         self._replica = replica
         self._stored = Stored(SMB, replica, vault)
@@ -98,6 +100,7 @@ class SmbCommands:
             recorded=None if first else server.gateway,
             able=table.shares == whole.shares,
         )
+        self._forwarded[name] = request.forwarded
         if leased:
             server = await self._record(
                 smb.Server(gateway=name, host=request.host, port=request.port)
@@ -105,8 +108,21 @@ class SmbCommands:
         elif server.gateway == name or not self._lease.is_held(now):
             server = smb.Server()
         return smb.PollReply(
-            digest=digest, table=changed, leased=leased, server=server, index=index
+            digest=digest,
+            table=changed,
+            leased=leased,
+            server=server,
+            index=index,
+            stranded=self._stranded() if leased else (),
         )
+
+    def _stranded(self) -> tuple[tuple[str, int], ...]:
+        """List the forwarded connections whose clients have gone elsewhere with their address.
+
+        The kernel keeps those of a hung process alive, and with them their locks and open files.
+        """
+        down = filter(self._gateways.is_down, self._forwarded)
+        return tuple(peer for name in down for peer in self._forwarded[name])
 
     async def _record(self, holder: smb.Server) -> smb.Server:
         """Store the holder of the lease, unless it is unchanged, and return it with its epoch."""
@@ -124,7 +140,7 @@ class SmbCommands:
             share = smb.Share(volume=volume, **asdict(request))
             changed = with_share(table, share)
             if volume and not any(other.volume for other in table.shares):
-                self._require_gateway("smb")
+                self._gateways.require_for_volumes("smb")
             if volume and share.admits_domain and not _domain_opens_volumes(table):
                 self._check_machine_account()
             return changed
