@@ -9,7 +9,6 @@ import pytest
 
 from cfs.core.api.smb import POLL_S
 from tests.guests.gateways import SERVICE, Rig
-from tests.guests.network import address_of
 from tests.system.cluster import paused, until
 from tests.system.samba import PASSWORD, needs, smbclient, smbclient_words
 
@@ -124,17 +123,9 @@ def test_a_gateway_that_returns_from_a_stall_drops_the_files_that_it_held(rig):
     assert roles(rig) == [standby, server]
 
 
-def test_the_open_files_of_a_hung_forwarder_end_with_its_service_address(rig):
-    addresses = SERVICE, address_of(101)
-    rig.admin("gateway", "address", "add", addresses[1])  # so that each gateway gets one
+def test_samba_closes_the_files_of_a_hung_forwarder_and_no_others(rig):
     server, standby = roles(rig)
-
-    def forwarded():
-        shown = standby.host.ip("address show")
-        return next((address for address in addresses if f"{address}/32" in shown), None)
-
-    wait_for_share(rig, address := until(forwarded, seconds=90, what="a forwarded address"))
-    own = server.host.address
+    own, address = server.host.address, standby.host.address
     client(rig, own, f"put {__file__} moved; put {__file__} stayed")
     with session(rig, address) as send_forwarded, session(rig, own) as send_direct:
         send_forwarded("open moved", "for read/write fnum")

@@ -125,7 +125,7 @@ class Poll(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     resigns: bool = False
     """Whether the gateway runs no Samba and does not want the lease."""
     forwarded: tuple[tuple[str, int], ...] = ()
-    """The addresses and ports from which it forwards the clients of its service addresses."""
+    """The addresses and ports from which it forwards clients."""
 
 
 class PollReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

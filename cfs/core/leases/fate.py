@@ -58,7 +58,7 @@ class Grant(NamedTuple):
     own_since: int
     """The data version since which only this session has changed the file's data."""
     is_permitted: bool
-    """Whether the file's protection still allows the writes."""
+    """Whether the file's protection and set-id bits, and a gateway's lease, still allow them."""
     knows_locks: bool
     """Whether the client would know by now if it had lost one of the data's locks."""
 

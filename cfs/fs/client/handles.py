@@ -22,6 +22,7 @@ from cfs.core.ledger import NEW_HANDLES, Ledger, Mode
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.programs import Program, Programs
 from cfs.fs.client.recovery_log import IS_WAL, Event, RecoveryLog
+from cfs.net.mandate import MANDATE
 
 
 def mode_of(flags: int) -> Mode:
@@ -64,6 +65,8 @@ class Handle(msgspec.Struct):
                 locks = (file.ino, *locks)
                 break
         file.fate.write(self.program, locks, programs.tenure(self.program))
+        if (mandate := MANDATE.get()) is not None and mandate not in file.mandates:
+            file.mandates += (mandate,)
         for program in mappers:
             file.fate.write(program, (), programs.tenure(program))
 

@@ -27,7 +27,7 @@ import msgspec
 from cfs.core.api.meta import Attr, Extent, ExtentKind, Lease
 from cfs.core.api.protection import Protection
 from cfs.core.leases.fate import Fate, Grant, Verdict
-from cfs.core.meta import extents, protection
+from cfs.core.meta import access, extents, protection
 from cfs.fs.client.buffers.dirty import Dirty
 from cfs.fs.client.buffers.fifo_lock import FifoLock
 from cfs.fs.client.buffers.journal import Journal
@@ -35,6 +35,7 @@ from cfs.fs.client.inodes.inode import Inode
 from cfs.fs.client.programs import Program
 from cfs.fs.client.receive_buffer import SlabSlice
 from cfs.fs.client.shards.lane import Lane, PendingOp
+from cfs.net.mandate import Mandate
 
 TILES_MAX = 16_384
 """Maximum extents cached per file (about 1 GiB of chunks, 8 MiB of memory)."""
@@ -108,11 +109,13 @@ class File:
         "lend_after",
         "loan",
         "local_locks_epoch",
+        "mandates",
         "mtime_ns",
         "next_offset",
         "opens",
         "pinned",
         "protection",
+        "set_ids",
         "size",
         "storage_class",
         "stream",
@@ -144,6 +147,10 @@ class File:
         self.dirty = Dirty()
         self.flushing: Dirty | None = None
         self.fate = Fate()
+        self.mandates: tuple[Mandate, ...] = ()
+        """The mandates under which a gateway has written the uncommitted data."""
+        self.set_ids: tuple[int, ...] = ()
+        """The privileges that running the file gave, when this client last had its lease."""
         self.size = self.mtime_ns = self.written_ns = 0
         """`written_ns` is the time of the last local write; `mtime_ns` may have been set since."""
         self.base_version = self.base_size = 0
@@ -215,6 +222,11 @@ class File:
         return self.fate.verdict(is_leased=bool(self.inode.modes & Lease.WRITE))
 
     @property
+    def is_mandated(self) -> bool:
+        """Whether the data's senders cannot have gone on at another gateway."""
+        return all(mandate.is_valid for mandate in self.mandates)
+
+    @property
     def writers(self) -> tuple[Program, ...]:
         """The programs that have written the uncommitted data."""
         return self.fate.writers
@@ -265,7 +277,11 @@ class File:
             base_version=self.base_version,
             data_version=attr.data_version,
             own_since=own_since,
-            is_permitted=protection.permits_write(attr.protection, appends=appends),
+            is_permitted=(
+                protection.permits_write(attr.protection, appends=appends)
+                and self.is_mandated
+                and _set_ids(attr) in ((), self.set_ids)
+            ),
             knows_locks=knows_locks,
         )
         return self.fate.granted(grant)
@@ -273,7 +289,7 @@ class File:
     def take_write(self, attr: Attr) -> None:
         """Record a file's new WRITE lease, once any data that may not be stored is discarded."""
         self.has_first_lease = False
-        self.protection = attr.protection
+        self.protection, self.set_ids = attr.protection, _set_ids(attr)
         self.storage_class = attr.storage_class
         self.volume = attr.volume
         if not self.unclean:
@@ -306,6 +322,8 @@ class File:
         """Record a file's new attribute version after this client changed data or attributes."""
         self.changes += 1
         self.version = max(self.version, attr.version)
+        if self.inode.modes & Lease.WRITE:
+            self.set_ids = _set_ids(attr)
 
     # --- attributes
 
@@ -589,3 +607,8 @@ def clip(tiles: list[Extent], offset: int, stop: int) -> list[Extent]:
     if first < last and tiles[first].offset + tiles[first].length <= offset:
         first += 1
     return tiles[first:last]
+
+
+def _set_ids(attr: Attr) -> tuple[int, ...]:
+    bits = attr.mode ^ access.without_ids(attr.mode)
+    return (bits, attr.uid, attr.gid) if bits else ()

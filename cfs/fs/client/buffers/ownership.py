@@ -141,7 +141,7 @@ class Ownership:
         self.unclean.pop(file, None)
         self.closed.pop(file, None)
         file.fate.clean()
-        file.was_closed = False
+        file.was_closed, file.mandates = False, ()
         self.losses.ledger.clean(file.ino)
         self.recovery_log.cleaned(file.ino)
 

@@ -418,7 +418,7 @@ class Writeback:
             await self._ownership.locks.reach_shards(file.fate, math.inf)
         except CfsError:
             return False
-        return file.fate.verdict(is_leased=False) is Verdict.WAIT
+        return file.is_mandated and file.fate.verdict(is_leased=False) is Verdict.WAIT
 
     async def _finish_queued_commit(
         self, file: File, lane: Lane, waiting: PendingOp, token: int

@@ -349,7 +349,7 @@ class Lane:
         waiting = PendingOp(op, chained=chained, on_reply=on_reply)
         waiting.tentative, waiting.inos, waiting.versions = tentative, inos, versions
         waiting.tenure = tenure
-        if (mandate := MANDATE.get()) is not None and not chained and _needs_mandate(op):
+        if (mandate := MANDATE.get()) is not None and _needs_mandate(op):
             waiting.mandate = mandate
         if isinstance(op, CHANGES):
             waiting.user = USER.get()
@@ -775,8 +775,8 @@ class Lane:
 def _needs_mandate(op: Any) -> bool:
     """Return whether an operation could undo a change that a gateway's successor has made.
 
-    Chained operations and commits cannot, since they carry versions. A write can, if its `Acquire`
-    is late. The locks of this client's own session end with their files.
+    A commit cannot, since it needs the file's lease, but a late `Acquire` would give it that. The
+    locks of this client's own session end with their files.
     """
     is_host_lock = isinstance(op, meta.Lock) and bool(op.host)
     return is_host_lock or isinstance(op, (*CHANGES, meta.Acquire, meta.UnlockHosts))

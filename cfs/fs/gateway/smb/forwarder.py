@@ -69,8 +69,8 @@ class Forwarder:
 
     @property
     def sources(self) -> tuple[tuple[str, int], ...]:
-        """The peers as which the server sees the clients of this gateway's service addresses."""
-        return tuple(k.source for k in self._links if k.source and k.local in self._mandates)
+        """The peers as which the server sees the forwarded clients."""
+        return tuple(link.source for link in self._links if link.source)
 
     def listen_at(self, hosts: Collection[str]) -> None:
         """Accept connections at exactly these addresses; "" is all. Raises SambaError.

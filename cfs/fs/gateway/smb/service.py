@@ -252,7 +252,7 @@ class SmbService:
             host=self._configuration.host or await self._own_address(),
             port=self._configuration.port,
             resigns=resigns,
-            forwarded=self._forwarder.sources if self._addresses else (),
+            forwarded=self._forwarder.sources if self._server else (),
         )
         reply = await self._call(request)
         if reply.stranded:

@@ -117,7 +117,7 @@ class SmbCommands:
         )
 
     def _stranded(self) -> tuple[tuple[str, int], ...]:
-        """List the forwarded connections whose clients have gone elsewhere with their address.
+        """List the forwarded connections of the gateways that are down.
 
         The kernel keeps those of a hung process alive, and with them their locks and open files.
         """

@@ -215,7 +215,9 @@ def test_a_withdrawn_permission_stops_only_its_users(
 def test_golden_bytes_of_a_requests_users() -> None:
     users = {0: Caller(5, 6, (7,)), 2: None}
     request = Mutate(shard=0, session=1, first_seq=2, acked=2, ops=(), users=users)
-    assert msgspec.msgpack.encode(request).hex() == "9a000102029093000090c290808200930506910702c0"
+    fields = "000102029093000090c290808200930506910702c0"
+    assert msgspec.msgpack.decode(bytes.fromhex(f"9a{fields}"), type=Mutate) == request
+    assert msgspec.msgpack.encode(request).hex() == f"9b{fields}c0"  # and no `expires`
 
 
 def test_the_clients_own_removals_are_no_conflict() -> None:

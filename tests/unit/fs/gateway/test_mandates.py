@@ -11,7 +11,7 @@ import trio
 from msgspec.structs import replace
 
 from cfs.core.api import meta
-from cfs.core.api.locking import LockKind
+from cfs.core.api.locking import LOCK_GRACE_S, LockKind
 from cfs.core.errors import FsError, Unavailable
 from cfs.core.lock_hosts import host_id
 from cfs.fs.client.shards.leader_clock import READING_S
@@ -204,5 +204,59 @@ def test_a_reading_of_the_leaders_clock_serves_until_it_is_old():
                 await chmod(files, ino)
             requests.append(world.calls("meta.mutate", "a") - before)
         assert requests == [2, 1, 2]
+
+    run(scenario, seeds=1)
+
+
+async def lose_write_lease(world, meanwhile):
+    """Cut off the client `a` until another client has got its file."""
+    world.cut.add("a")
+    await trio.sleep(2 * LOCK_GRACE_S)
+    await meanwhile()
+    world.cut.clear()
+    await trio.sleep(30)
+
+
+@pytest.mark.parametrize("lease_s", [LEASE_S, math.inf, None])
+@pytest.mark.parametrize("change", ["write", "chmod"])
+def test_a_change_under_a_lost_write_lease_is_stored_only_with_its_mandate(change, lease_s):
+    async def scenario(world):
+        files, other, ino = await start(world)
+        fh = await files.open(ino, os.O_WRONLY)
+        await files.write(fh, 0, b"old")
+        await files.fsync(fh)
+        await trio.sleep(1)
+        before = await files.getattr(ino)
+        with under(mandate := lease_s and leased(lease_s)):
+            await (files.write(fh, 3, b"LATE") if change == "write" else chmod(files, ino))
+
+        async def undo():
+            await other.setattr(ino, **{"size": 3} if change == "write" else {"mode": before.mode})
+
+        await lose_write_lease(world, undo)
+        if lease_s == LEASE_S:
+            await decide(mandate, is_renewed=False)
+        after = await other.getattr(ino)
+        assert ((after.size, after.mode) == (3, before.mode)) == (lease_s == LEASE_S)
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize(
+    ("mode", "change", "is_stored"),
+    [
+        (0o666, {"mode": 0o755}, True),
+        (0o666, {"mode": 0o4755}, False),
+        (0o4755, {"atime_ns": 1}, True),
+        (0o4755, {"mode": 0o6755}, False),
+    ],
+)
+def test_late_data_is_not_stored_in_a_file_that_has_gained_privileges(mode, change, is_stored):
+    async def scenario(world):
+        files, other, ino = await start(world)
+        await other.setattr(ino, mode=mode)
+        await files.write(await files.open(ino, os.O_WRONLY), 3, b"LATE")
+        await lose_write_lease(world, lambda: other.setattr(ino, **change))
+        assert (await other.getattr(ino)).size == (7 if is_stored else 3)
 
     run(scenario, seeds=1)
