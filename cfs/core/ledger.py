@@ -104,7 +104,7 @@ class Ledger:
     def __init__(self, log: Callable[[Entry, int, int, int], None] = lambda *_: None) -> None:
         self._log = log
         self.are_final = True
-        """False if the writers send lost changes again, as NFS clients do."""
+        """False if the writers send lost changes again, as NFS and SMB clients do."""
         self.count = self.inode_count = 0
         """How often changes were lost, and by how many inodes."""
         self.handles: dict[int, tuple[int, Mode]] = {}

@@ -104,6 +104,7 @@ class SmbService:
         self._address_in_cluster = ""
         self._start_error = ""
         self._resigns_until = -math.inf
+        files.client.ledger.are_final = False  # Samba acknowledges only what is stored
         volumes.adopt(files)
         files.restrict_links(check_target)
         files.label_new_inodes(dos_attributes.INITIAL)
