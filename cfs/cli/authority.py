@@ -4,12 +4,16 @@ Each step waits until every node, and every client with an open session, has ren
 after the previous step. The administrator's own certificate is renewed too, or the last step would
 lock it out. An interrupted rotation can simply be restarted, because the last step retires every CA
 except the newest.
+
+A node accepts the old CA until it has loaded the bundle of the last step, so that step also waits
+for its own effect. The next command may replace the master key, which the old CA must not reach.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -19,8 +23,11 @@ from msgspec.structs import replace
 
 from cfs.cli.calls import actor
 from cfs.core.api import admin
+from cfs.core.api.admin.nodes import NodeRow
+from cfs.core.api.admin.request import A, Request
+from cfs.core.api.cluster import NodeState
 from cfs.core.api.methods import ROOT_ADMIN
-from cfs.core.errors import DeadlineExceeded, Refused, Retryable
+from cfs.core.errors import CfsError, DeadlineExceeded, Refused, Retryable, Unavailable
 from cfs.fs.display.escaping import one_line
 from cfs.fs.node import logs
 from cfs.fs.node.configuration import LogSection
@@ -36,6 +43,7 @@ STEPS: tuple[tuple[Step, str, str], ...] = (
     (admin.CaRetire(), "alone", "the old CA is retired"),
 )
 CALL_TIMEOUT_S = 20.0
+PROBE_TIMEOUT_S = 5.0
 POLL_S = 0.5
 SETTLE_S = 5.0
 """Time for members without a session to renew their certificates before the old CA is retired."""
@@ -64,9 +72,7 @@ async def _step(directory: Path, command: Step, wait_s: float, *, shut_out: bool
     process = Process(directory)
 
     async def call(step: Step) -> int:
-        request = admin.pack(step, actor())
-        reply = await process.leader.call(ROOT_ADMIN, request, timeout_s=CALL_TIMEOUT_S)
-        return admin.unpack(step, reply).version
+        return (await _ask(process, step)).version
 
     async with open_tasks() as nursery:
         await nursery.start(process.pool.run)
@@ -79,8 +85,44 @@ async def _step(directory: Path, command: Step, wait_s: float, *, shut_out: bool
                 await trio.sleep(POLL_S)
         if scope.cancelled_caught:
             raise DeadlineExceeded(f"{directory} could not renew its certificate: run this again")
+        if isinstance(command, admin.CaRetire):
+            await call_until_accepted(call, admin.CaRetire(), wait_s, shut_out=False)
+            deadline = trio.current_time() + wait_s
+            check = partial(require_loaded, process)
+            await retry(check, pause_s=POLL_S, deadline=deadline)
         nursery.cancel_scope.cancel()
     return version
+
+
+async def _ask(process: Process, request: Request[A]) -> A:
+    packed = admin.pack(request, actor())
+    reply = await process.leader.call(ROOT_ADMIN, packed, timeout_s=CALL_TIMEOUT_S)
+    return admin.unpack(request, reply)
+
+
+async def require_loaded(process: Process) -> None:
+    """Raise Unavailable while a node or shard process presents an outdated certificate.
+
+    A certificate is loaded together with its bundle. Nodes that this machine cannot reach are
+    skipped.
+    """
+    nodes = (await _ask(process, admin.NodeList())).nodes
+    issued = {int(node.serial, 16) for node in nodes}
+    late: list[str] = []
+
+    async def probe(node: NodeRow) -> None:
+        with suppress(CfsError), trio.move_on_after(PROBE_TIMEOUT_S):
+            connection = await process.transport.connect(node.host, node.port)
+            connection.close()
+            if connection.peer_serial not in issued:
+                late.append(node.name)
+
+    async with open_tasks() as nursery:
+        for node in nodes:
+            if node.state != NodeState.OUT:
+                nursery.start_soon(probe, node)
+    if late:
+        raise Unavailable(f"node {min(late)} still accepts the retired CA: restart it")
 
 
 async def call_until_accepted(

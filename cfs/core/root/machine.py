@@ -208,20 +208,26 @@ def _with_snapshots(apply: Callable[[Writer, Any], int]) -> Callable[[Writer, An
     return applied
 
 
-def _rotate_authority(kv: Writer, command: commands.RotateAuthority) -> int:
-    cluster = get(kv, ClusterRecord, records.CLUSTER_KEY)
-    assert cluster is not None
-    if command.version != cluster.authority:
-        raise Retryable(f"the CA has changed to version {cluster.authority}")
+def require_renewed_nodes(kv: Reader) -> None:
+    """Raise Refused unless every node in service has a certificate of the current CA version."""
+    version = _authority_version(kv)
     for record in records.get_all(kv, NodeRecord, records.NODE_PREFIX):
         node = record.node
         certificate = get(kv, CertificateRecord, long_key(records.CERTIFICATE_PREFIX, node.serial))
-        renewed = certificate is not None and certificate.authority == cluster.authority
+        renewed = certificate is not None and certificate.authority == version
         if node.state != NodeState.OUT and not renewed and not node.parent:
             raise Refused(
                 f"node {node.name} has not renewed its certificate since the last CA "
                 "change: start it and wait, or set it out"
             )
+
+
+def _rotate_authority(kv: Writer, command: commands.RotateAuthority) -> int:
+    cluster = get(kv, ClusterRecord, records.CLUSTER_KEY)
+    assert cluster is not None
+    if command.version != cluster.authority:
+        raise Retryable(f"the CA has changed to version {cluster.authority}")
+    require_renewed_nodes(kv)
     version = cluster.authority + 1
     replaced = msgspec.structs.replace(cluster, ca_bundle=command.ca_bundle, authority=version)
     kv.put(records.CLUSTER_KEY, encode(replaced))

@@ -47,7 +47,10 @@ class CaSwitch(Request[Version], frozen=True, kw_only=True):
 
 
 class CaRetire(Request[Version], frozen=True, kw_only=True):
-    """Stop trusting the old CA. Raises Refused as `CaRotate` does."""
+    """Stop trusting the old CA. Raises Refused as `CaRotate` does.
+
+    A repetition changes nothing, and raises Refused until every node has fetched the new bundle.
+    """
 
     RULES = Rules("ca_retire")
 

@@ -10,6 +10,7 @@ from cfs.core.errors import NotFound, Refused
 from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME, counter_of_key
 from cfs.core.kv import Reader
 from cfs.core.root import commands, records, restore_hold, sites, volume_keys, volumes
+from cfs.core.root.machine import require_renewed_nodes
 from cfs.core.root.volume_keys import KEYS_PER_COMMAND
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
@@ -65,9 +66,12 @@ class RotationCommands:
 
     async def _ca_retire(self, request: admin.CaRetire, _by: str) -> admin.Version:
         async with self._vault.changing:
+            current = self._vault.authority(self._replica.state)
+            if not current.others:
+                require_renewed_nodes(self._replica.state)
+                return admin.Version(version=self._replica.cluster().authority)
             if not request.shut_out:
                 await self._check_clients()
-            current = self._vault.authority(self._replica.state)
             return await self._set_authority(current.retired())
 
     async def _set_authority(

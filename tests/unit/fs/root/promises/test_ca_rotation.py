@@ -1,6 +1,7 @@
-"""Tests that a rotation of the CA evicts no client unless the operator says so."""
+"""Tests that a rotation of the CA evicts no client unasked, and ends only once it is in effect."""
 
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -8,7 +9,7 @@ import trio
 from cfs.cli import authority
 from cfs.core.api import admin
 from cfs.core.api.session import ShownCertificate
-from cfs.core.errors import Refused
+from cfs.core.errors import Refused, Unavailable
 from cfs.core.root import commands
 from cfs.fs.root.cluster.keys import outdated_clients
 from tests.unit.fs.root.promises.stage import staged
@@ -96,3 +97,37 @@ async def test_a_refusal_counts_the_clients_that_it_does_not_name(stage):
     stage.shards.certificates = [ShownCertificate(session=s, name="c", serial=0) for s in sessions]
     with pytest.raises(Refused, match=r"\), 3 more: "):
         await stage.admin("ca_switch")
+
+
+@staged(**ONE_NODE)
+async def test_a_repeated_retirement_waits_for_the_nodes_and_changes_nothing(stage):
+    await step(stage, "ca_rotate")
+    await step(stage, "ca_switch")
+    retired = await stage.admin("ca_retire")
+    show(stage, 0)  # an evicted client does not delay the end
+    with pytest.raises(Refused, match="node m1 has not renewed"):
+        await stage.admin("ca_retire")
+    await issue(stage, "m1", "meta", 1)
+    assert await stage.admin("ca_retire") == retired
+    assert stage.replica.cluster().authority == retired["version"]
+
+
+@staged(**ONE_NODE)
+async def test_a_node_that_has_not_loaded_its_certificate_delays_the_end(stage):
+    async def call(_method, request, **_options):
+        return SimpleNamespace(value=await stage.admin(request.command))
+
+    async def connect(_host, _port):
+        if presented is None:
+            raise Unavailable("no route")
+        return SimpleNamespace(peer_serial=presented, close=lambda: None)
+
+    process = SimpleNamespace(
+        leader=SimpleNamespace(call=call), transport=SimpleNamespace(connect=connect)
+    )
+    presented = await issue(stage, "m1", "meta", 1)
+    issued = await issue(stage, "m1", "meta", 1)
+    with pytest.raises(Unavailable, match="node m1 still accepts"):
+        await authority.require_loaded(process)
+    for presented in (issued, None):  # noqa: B007
+        await authority.require_loaded(process)
