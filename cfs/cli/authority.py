@@ -5,8 +5,8 @@ after the previous step. The administrator's own certificate is renewed too, or 
 lock it out. An interrupted rotation can simply be restarted, because the last step retires every CA
 except the newest.
 
-A node accepts the old CA until it has loaded the bundle of the last step, so that step also waits
-for its own effect. The next command may replace the master key, which the old CA must not reach.
+A step ends when the nodes have stored and loaded its bundle. Otherwise a restart could lock a node
+out, or a node could still accept the old CA while the next command replaces the master key.
 """
 
 from __future__ import annotations
@@ -46,9 +46,11 @@ CALL_TIMEOUT_S = 20.0
 PROBE_TIMEOUT_S = 5.0
 POLL_S = 0.5
 SETTLE_S = 5.0
-"""Time for members without a session to renew their certificates before the old CA is retired."""
+"""Time for members without a session, such as consoles, to follow the previous step."""
 EVICT_AFTER_S = 10.0
 """How long a step waits for clients before it evicts them; a healthy one needs about 4 s."""
+EVICT_SITE_AFTER_S = 50.0
+"""The same for the other site, which may call only every 30 s."""
 
 
 def rotate(directory: Path, *, wait_s: float, shut_out: bool) -> Iterator[tuple[str, int, str]]:
@@ -58,7 +60,7 @@ def rotate(directory: Path, *, wait_s: float, shut_out: bool) -> Iterator[tuple[
     """
     logs.configure(LogSection(level="warning"))
     for command, event, meaning in STEPS:
-        if isinstance(command, admin.CaRetire):
+        if not isinstance(command, admin.CaRotate):
             time.sleep(SETTLE_S)
         yield (
             event,
@@ -68,28 +70,40 @@ def rotate(directory: Path, *, wait_s: float, shut_out: bool) -> Iterator[tuple[
 
 
 async def _step(directory: Path, command: Step, wait_s: float, *, shut_out: bool) -> int:
-    """Run one CA rotation step once the cluster allows it, then renew the caller's certificate."""
+    """Run one CA rotation step once the cluster allows it, and wait for its effect."""
     process = Process(directory)
+    earlier: set[str] = set()
 
     async def call(step: Step) -> int:
         return (await _ask(process, step)).version
+
+    async def list_and_call(step: Step) -> int:
+        earlier.update(node.serial for node in (await _ask(process, admin.NodeList())).nodes)
+        return await call(step)
 
     async with open_tasks() as nursery:
         await nursery.start(process.pool.run)
         await nursery.start(process.view.run)
         nursery.start_soon(process.renew)
-        version = await call_until_accepted(call, command, wait_s, shut_out=shut_out)
+        version = await call_until_accepted(list_and_call, command, wait_s, shut_out=shut_out)
         with trio.move_on_after(wait_s) as scope:
             while process.node_directory.membership().authority < version:
                 await process.view.refresh()
                 await trio.sleep(POLL_S)
         if scope.cancelled_caught:
             raise DeadlineExceeded(f"{directory} could not renew its certificate: run this again")
-        if isinstance(command, admin.CaRetire):
+        is_last = isinstance(command, admin.CaRetire)
+        if is_last:
             await call_until_accepted(call, admin.CaRetire(), wait_s, shut_out=False)
-            deadline = trio.current_time() + wait_s
-            check = partial(require_loaded, process)
-            await retry(check, pause_s=POLL_S, deadline=deadline)
+            earlier.clear()  # every node has renewed, perhaps before a repetition of the step
+        check = partial(require_loaded, process, earlier)
+        unreached = await retry(check, pause_s=POLL_S, deadline=trio.current_time() + wait_s)
+        if is_last and unreached:
+            typer.echo(
+                f"! this machine does not reach {one_line(', '.join(unreached))}, which may still "
+                "accept the old CA: look for a failing certificate worker in cfs status",
+                err=True,
+            )
         nursery.cancel_scope.cancel()
     return version
 
@@ -100,15 +114,18 @@ async def _ask(process: Process, request: Request[A]) -> A:
     return admin.unpack(request, reply)
 
 
-async def require_loaded(process: Process) -> None:
+async def require_loaded(process: Process, earlier: set[str]) -> list[str]:
     """Raise Unavailable while a node or shard process presents an outdated certificate.
 
-    A certificate is loaded together with its bundle. Nodes that this machine cannot reach are
-    skipped.
+    `earlier` has the nodes' serial numbers from before the step. A node loads a certificate
+    together with its bundle, and after it has stored both. Return the names of the nodes that this
+    machine cannot reach.
     """
     nodes = (await _ask(process, admin.NodeList())).nodes
-    issued = {int(node.serial, 16) for node in nodes}
+    serials = {node.node: int(node.serial, 16) for node in nodes}
+    issued = {serials[node.node] for node in nodes if node.serial not in earlier}
     late: list[str] = []
+    unreached: list[str] = []
 
     async def probe(node: NodeRow) -> None:
         with suppress(CfsError), trio.move_on_after(PROBE_TIMEOUT_S):
@@ -116,13 +133,24 @@ async def require_loaded(process: Process) -> None:
             connection.close()
             if connection.peer_serial not in issued:
                 late.append(node.name)
+            return
+        unreached.append(node.name)
+
+    def is_revoked(node: NodeRow) -> bool:
+        known = process.view.node(node.node)
+        return process.view.refused(serials.get((known and known.parent) or node.node, 0))
 
     async with open_tasks() as nursery:
         for node in nodes:
-            if node.state != NodeState.OUT:
+            if node.state != NodeState.OUT and not is_revoked(node):
                 nursery.start_soon(probe, node)
     if late:
-        raise Unavailable(f"node {min(late)} still accepts the retired CA: restart it")
+        raise Unavailable(
+            f"the old CA is still trusted, because node {min(late)} has not stored and loaded a "
+            "new certificate: check its log and that it can write to its directory, and run "
+            "this again"
+        )
+    return sorted(unreached)
 
 
 async def call_until_accepted(
@@ -137,9 +165,8 @@ async def call_until_accepted(
             return await call(step)
         except Refused as error:
             clients = error.detail.get("clients")
-            if not (shut_out and clients) or trio.current_time() < began + min(
-                wait_s, EVICT_AFTER_S
-            ):
+            patience_s = EVICT_SITE_AFTER_S if error.detail.get("sites") else EVICT_AFTER_S
+            if not (shut_out and clients) or trio.current_time() < began + min(wait_s, patience_s):
                 raise
         typer.echo(f"! going on without {one_line(', '.join(clients))}", err=True)
         step = replace(step, shut_out=True)

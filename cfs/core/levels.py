@@ -52,6 +52,8 @@ TABLE = {
     14: "the protections against stale state in docs/upgrade-reference.md",
     15: "NFS receipts that name the created inode",
 }
+REVOKED_NODES = 15
+"""From this level, a CA rotation does not wait for a node whose certificate is revoked."""
 RECEIPT_INODES = 15
 """From this level, the receipt of an NFS call names the inode that it has created."""
 UPLOAD_REPORTS = 14

@@ -106,6 +106,14 @@ def test_requests_for_files_leave_no_descriptors(cluster, api):
     assert len(list(directory.iterdir())) < before + 4
 
 
+@pytest.mark.acceptance
+def test_an_idle_console_follows_a_ca_rotation(tmp_path):
+    with running(tmp_path, *SMALL) as cluster:
+        api = connect(cluster)
+        cfs("cluster", "rotate-ca", "--dir", cluster.state / "admin", timeout=240)
+        assert api.get("/status")["health"] == "ok"
+
+
 def test_every_route_with_every_role(api):
     least = {
         (method, f"/api/v1/{path}"): role

@@ -246,6 +246,14 @@ def test_both_sites_are_listed(sites):
     assert "it knows site-b" in error
 
 
+@pytest.mark.acceptance
+def test_replication_outlives_a_ca_rotation_at_each_site(sites):
+    a, b = sites
+    for cluster in (a, b):
+        cfs("cluster", "rotate-ca", "--dir", cluster.state / "admin", timeout=240)
+    until_seen(b, time.time_ns() // 1_000_000)  # the failovers below need both links as well
+
+
 def test_replication_and_planned_failover_in_both_directions(sites):
     a, b = sites
     until_same(a, b)

@@ -147,12 +147,13 @@ def rotate_ca(
 
     Use this if a metadata node may have been compromised. The cluster first trusts a new CA, then
     issues certificates from it, and finally retires the old CA. Certificates renew automatically.
-    The command waits for all nodes and for all clients with an open session, and names those that
-    do not follow. Other members that are offline during the rotation must join again. If it is
-    refused or interrupted, run it again.
+    The command waits for all nodes, the other site and all clients with an open session, and names
+    those that do not follow. Other members that are offline during the rotation must join again.
+    HTTPS clients need the new CA. If the command is refused or interrupted, run it again.
 
-    After a leak, use --shut-out, which waits only 10 s for clients at each step. An evicted mount
-    loses its unsynced data, and must join again.
+    After a leak, use --shut-out, which waits only 10 s for clients and 50 s for the other site at
+    each step. An evicted mount loses its unsynced data, and must join again. An evicted site must
+    be rebuilt.
     """
     for event, version, meaning in authority.rotate(directory, wait_s=wait_s, shut_out=shut_out):
         message = f"CA {version}: {meaning}"

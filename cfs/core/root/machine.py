@@ -22,7 +22,7 @@ from cfs.core.api.cluster import Node, NodeState, Role, ShardPlacement
 from cfs.core.errors import CfsError, Malformed, NotFound, Refused, Retryable
 from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME, first_key_version, volume_of_key
 from cfs.core.kv import Reader, Writer
-from cfs.core.levels import Newer
+from cfs.core.levels import REVOKED_NODES, Newer
 from cfs.core.machine import decode_committed
 from cfs.core.root import (
     audit,
@@ -210,10 +210,12 @@ def _with_snapshots(apply: Callable[[Writer, Any], int]) -> Callable[[Writer, An
 
 def require_renewed_nodes(kv: Reader) -> None:
     """Raise Refused unless every node in service has a certificate of the current CA version."""
-    version = _authority_version(kv)
+    version, skips_revoked = _authority_version(kv), get_counters(kv).level >= REVOKED_NODES
     for record in records.get_all(kv, NodeRecord, records.NODE_PREFIX):
         node = record.node
         certificate = get(kv, CertificateRecord, long_key(records.CERTIFICATE_PREFIX, node.serial))
+        if skips_revoked and certificate is not None and certificate.revoked:
+            continue
         renewed = certificate is not None and certificate.authority == version
         if node.state != NodeState.OUT and not renewed and not node.parent:
             raise Refused(

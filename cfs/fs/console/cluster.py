@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import math
 from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from itertools import chain
 from pathlib import Path
 
@@ -15,6 +15,7 @@ from cfs.core.api import admin, root
 from cfs.core.api.audit import Actor
 from cfs.core.api.meta import Recall, RecallReply
 from cfs.core.api.methods import CLIENT_RECALL, ROOT_ADMIN, ROOT_STATUS
+from cfs.core.errors import CfsError
 from cfs.core.ids import DEFAULT_VOLUME
 from cfs.fs.client.files import Files
 from cfs.fs.console.performance import Sampler
@@ -25,6 +26,7 @@ from cfs.fs.membership.audit import AuditReporter
 from cfs.fs.node.client_node import connect
 from cfs.fs.node.process import Process
 from cfs.net.handlers import handles
+from cfs.net.periodic import run_periodically
 from cfs.net.tasks import open_tasks
 
 QUICK_S = 6.0
@@ -33,6 +35,8 @@ COMMAND_S = 120.0
 STATUS_AGE_S = 0.5
 """How long one status serves all open pages."""
 CLOSE_S = 10.0
+MAP_S = 1.0
+"""How often the map is fetched. Without a session, nothing else tells of a CA rotation."""
 
 
 class Cluster:
@@ -54,9 +58,14 @@ class Cluster:
         await nursery.start(self.process.pool.run)
         await nursery.start(self.process.view.run)
         nursery.start_soon(self.process.renew)
+        nursery.start_soon(run_periodically, self._refresh_map, MAP_S)
         nursery.start_soon(self.audit.run)
         nursery.start_soon(self.sampler.run)
         self.s3.start(nursery)
+
+    async def _refresh_map(self) -> None:
+        with suppress(CfsError):  # the next request reports an outage
+            await self.process.view.refresh()
 
     async def command(
         self, request: admin.Request[admin.A], actor: Actor, timeout_s: float = COMMAND_S

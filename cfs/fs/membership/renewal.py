@@ -2,7 +2,10 @@
 
 A renewal also delivers the bundle of trusted CAs, so each of the three steps of a CA rotation waits
 for all members to renew. Every renewal uses a new key. The old identity stays valid and in use
-until the new one has been written to disk or the write has failed.
+until the new one has been written to disk or the write has failed. A failed write is repeated.
+
+After a CA change, a node presents its new certificate only once that is on disk. The rotation waits
+for this proof, because the node's shard processes and its next start read the disk.
 
 The comparison of clocks that times the renewal also gives clients the cluster's time.
 """
@@ -71,19 +74,36 @@ class Renewal:
         """Renew the certificate whenever it is due, until cancelled."""
         identity = await self._threads.run(self._node_directory.identity)
         member = await self._threads.run(self._node_directory.membership)
+        loaded = stored = identity
         task_status.started()
 
-        async def step() -> None:
-            nonlocal member, identity
-            if member.authority < self._view.map.authority or await self._due(identity):
-                member, identity = await self._renew(member)
-                self._reload(identity)
+        def load() -> None:
+            nonlocal loaded
+            if loaded is not identity:
+                self._reload(loaded := identity)
                 LOG.info("certificate_renewed", serial=f"{identity.subject.serial:x}")
+
+        async def step() -> None:
+            nonlocal member, identity, stored
+            may_load = False
+            is_outdated = member.authority < self._view.map.authority
+            if is_outdated or await self._due(identity):
+                load()  # the rotation has gone on without the proof, and this node must follow
+                member, identity = await self._renew(member)
+                may_load = not (is_outdated and self._view.is_node)
+            try:
+                if stored is not identity:
+                    await self._threads.run(self._node_directory.write_identity, member, identity)
+                    stored = identity
+            finally:
+                if may_load or stored is identity:
+                    load()
 
         await run_periodically(
             step,
             POLL_S,
             retry_s=RETRY_S,
+            tolerate=(CfsError, OSError),
             worker=Worker("certificate"),
             failure_event="certificate_not_renewed",
         )
@@ -158,9 +178,4 @@ class Renewal:
             request = msgspec.structs.replace(request, interim=True)
             reply = await self._leader.call_any(ROOT_RENEW, request)
         self._view.offer(reply.map)
-        member, identity = renewed(member, key, reply)
-        try:
-            await self._threads.run(self._node_directory.write_identity, member, identity)
-        except OSError as error:  # the certificate remains usable until this process exits
-            LOG.warning("certificate_not_kept", error=str(error))
-        return member, identity
+        return renewed(member, key, reply)

@@ -129,6 +129,8 @@ class SiteLinks:
         """The stored secret that was last written to the directory."""
         self._connections = 0
         self._visit = trio.CancelScope()
+        self._must_show = False
+        """Whether the peer has yet to see a stored certificate. Its CA rotation waits for that."""
 
     async def run(self, replica: RootReplica) -> None:
         """Keep the directory and the stored copy current until cancelled."""
@@ -143,7 +145,8 @@ class SiteLinks:
                 return
             with suppress(CfsError):  # replication reports a peer that is unreachable
                 await self._keep(replica)
-                if not self._connections and trio.current_time() >= visit_at:
+                if self._must_show or (not self._connections and trio.current_time() >= visit_at):
+                    self._must_show = False
                     visit_at = trio.current_time() + VISIT_EVERY_S
                     await self._visit_peer(replica)
 
@@ -200,6 +203,7 @@ class SiteLinks:
         with self._visit:
             async with self.connect(replica) as link:
                 await link.refresh()
+                await link.show_certificate()
                 await trio.sleep_forever()
 
     async def _copy(self, replica: RootReplica, *, always: bool = False) -> None:
@@ -219,6 +223,7 @@ class SiteLinks:
                 files = await trio.to_thread.run_sync(files_of, self._directory)
                 if await trio.to_thread.run_sync(_is_newer, files, self._stored(replica)):
                     await self._store_identity(replica, files)
+                    self._must_show = True
 
     async def _remove(self) -> None:
         self._copied = b""
@@ -342,6 +347,10 @@ class SiteLink:
     async def refresh(self) -> None:
         """Fetch the peer site's cluster map. Raises Unavailable."""
         await self._process.view.refresh()
+
+    async def show_certificate(self) -> None:
+        """Let each of the peer site's metadata nodes see this link's certificate."""
+        await self._process.view.ask_all()
 
     async def call(
         self, method: Method[RequestT, ReplyT], request: RequestT, *, timeout_s: float = 15.0

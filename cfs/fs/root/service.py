@@ -172,6 +172,8 @@ class RootService:
 
     def _map(self, context: Context, request: root.GetMap, _payload: Any) -> root.GetMapReply:
         self._replica.sync()
+        if context.peer.role == Role.SITE:
+            self._replica.site_serials.add(context.peer.serial)
         repairer = 0
         if request.repairing:
             self._replica.require()

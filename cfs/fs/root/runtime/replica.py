@@ -51,6 +51,8 @@ class RootReplica:
         self._host = host
         self._view = view
         self._seen_index = -1
+        self.site_serials: set[int] = set()
+        """The certificates with which another site has asked this node for the cluster map."""
         self.certificate_lock = trio.Lock()
         """The lock held while certificates are looked up and then recorded or revoked.
 

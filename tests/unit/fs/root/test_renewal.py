@@ -1,7 +1,8 @@
-"""A process renews its certificate by the cluster's clock, even if its own is wrong."""
+"""A process renews its certificate by the cluster's clock, and stores it when it can."""
 
 from __future__ import annotations
 
+import errno
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -40,6 +41,7 @@ class Leader:
         self.clock = Clock(0)
         self.reports_time = reports_time
         self.issued: list[float] = []
+        self.map = SimpleNamespace(authority=0)
 
     async def call(self, method: str, request: Any) -> Any:
         now_s = self.clock.time_ns() // 10**9
@@ -47,37 +49,40 @@ class Leader:
             return root.GetMapReply(map=None, now_ms=now_s * 1000 if self.reports_time else 0)
         self.issued.append(trio.current_time() / DAY_S)
         certificate = AUTHORITY.issue(request.csr, role="client", name="c", now_s=now_s)
-        return SimpleNamespace(
-            certificate=certificate, ca_bundle=AUTHORITY.bundle, map=SimpleNamespace(authority=0)
-        )
+        return SimpleNamespace(certificate=certificate, ca_bundle=AUTHORITY.bundle, map=self.map)
+
+
+def enrolled(node_directory, leader, *, own_day=0, is_node=False, reload=lambda _identity: None):
+    """Write a first identity to a directory, and return the worker that renews it."""
+    key = new_key()
+    certificate = AUTHORITY.issue(make_request(key), role="client", name="c", now_s=START_S)
+    node_directory.write_identity(
+        Membership(node_id=0, name="c", role="client", cluster_id=bytes(16)),
+        Identity(key, certificate, AUTHORITY.bundle),
+    )
+    view = SimpleNamespace(
+        map=leader.map,
+        epoch=1,
+        offer=lambda *_: False,
+        is_node=is_node,
+        time=TrustedClock(Clock(own_day)),
+    )
+    return Renewal(
+        node_directory=node_directory,
+        view=view,
+        leader=leader,
+        reload=reload,
+        clock=Clock(own_day),
+        threads=InlineThreads(),
+    )
 
 
 def renewals(
     path: Path, *, own_day: float, reports_time: bool = True, days: float = 32
 ) -> list[float]:
     """Simulate a machine with a wrong clock; return the days when it renewed its certificate."""
-    node_directory, key = NodeDirectory(path), new_key()
-    certificate = AUTHORITY.issue(make_request(key), role="client", name="c", now_s=START_S)
-    node_directory.write_identity(
-        Membership(node_id=0, name="c", role="client", cluster_id=bytes(16)),
-        Identity(key, certificate, AUTHORITY.bundle),
-    )
     leader = Leader(reports_time=reports_time)
-    view = SimpleNamespace(
-        map=SimpleNamespace(authority=0),
-        epoch=1,
-        offer=lambda *_: False,
-        is_node=False,
-        time=TrustedClock(Clock(own_day)),
-    )
-    renewal = Renewal(
-        node_directory=node_directory,
-        view=view,
-        leader=leader,
-        reload=lambda _identity: None,  # type: ignore[arg-type]
-        clock=Clock(own_day),
-        threads=InlineThreads(),
-    )
+    renewal = enrolled(NodeDirectory(path), leader, own_day=own_day)
 
     async def main() -> None:
         with trio.move_on_after(days * DAY_S):
@@ -100,3 +105,35 @@ def test_the_local_clock_is_used_if_the_cluster_reports_no_time(
 ) -> None:
     monkeypatch.setattr("cfs.fs.membership.renewal.POLL_S", 1800.0)
     assert renewals(tmp_path, own_day=0, reports_time=False) == [14, 29]
+
+
+class FillingDirectory(NodeDirectory):
+    is_full = False
+
+    def write_identity(self, membership, identity):
+        if self.is_full:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        super().write_identity(membership, identity)
+
+
+@pytest.mark.parametrize(("is_node", "loads"), [(True, [0, 1]), (False, [1, 2])])
+def test_a_failed_write_is_repeated_and_a_node_presents_what_it_has_stored(
+    tmp_path, is_node, loads
+):
+    directory, leader, loaded = FillingDirectory(tmp_path), Leader(reports_time=True), []
+    renewal = enrolled(directory, leader, is_node=is_node, reload=loaded.append)
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            await nursery.start(renewal.run)
+            directory.is_full = True
+            for leader.map.authority, count in enumerate(loads, 1):
+                await trio.sleep(60)
+                assert len(loaded) == count
+            directory.is_full = False
+            await trio.sleep(10)
+            nursery.cancel_scope.cancel()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert len(leader.issued) == len(loaded) == directory.membership().authority == 2
+    assert directory.identity().certificate == loaded[-1].certificate

@@ -99,7 +99,9 @@ class MasterKey:
         self._rewrapped_since: float | None = None
         next_key = node_directory.next_master_key()
         vault.next_key = next_key if next_key != vault.master_key else b""
-        self.kind = JobKind(name=KIND, run=self.replace, unit="secrets", key=lambda _spec: KIND)
+        self.kind = JobKind(
+            name=KIND, run=self.replace, unit="secrets", key=lambda _spec: KIND, check=self._check
+        )
         self.handlers: Mapping[str, Handler] = handles(ROOT_MASTER, self._exchange_keys)
 
     # --- every metadata node
@@ -214,6 +216,14 @@ class MasterKey:
         return [n for n in nodes if n.is_meta_node and n.node_id != self._me]
 
     # --- the root leader
+
+    def _check(self, _spec: dict[str, Any]) -> None:
+        """Raise Refused during a CA rotation: the old CA's holder could fetch the new key."""
+        if self._vault.authority(self._replica.state).others:
+            raise Refused(
+                "a CA rotation is unfinished, so the old CA would give access to the new master "
+                "key: run cfs cluster rotate-ca first"
+            )
 
     async def replace(self, job: Job, context: JobContext) -> dict[str, Any]:
         """Run or resume the master key rotation job."""

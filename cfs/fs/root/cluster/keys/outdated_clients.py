@@ -4,11 +4,15 @@ A client that misses the first step cannot verify the nodes after the second, an
 the second is rejected after the third. Either is permanent, and strands its unsynced changes. So a
 step needs proof from every open session: a certificate that was issued since the last step.
 
-Nodes are left to the command `RotateAuthority`. A member without a session has nothing to lose.
+The other site has no session, but an eviction would end replication. Its proof is a request for the
+cluster map with such a certificate.
+
+Nodes are left to the command `RotateAuthority`. Other members without a session lose no data.
 """
 
 from __future__ import annotations
 
+from cfs.core.api.cluster import Role
 from cfs.core.api.session import ShownCertificate
 from cfs.core.errors import Refused
 from cfs.fs.root.cluster.keys import admission
@@ -20,7 +24,7 @@ NAMED_MAX = 16
 
 
 async def check_clients(replica: RootReplica, all_shards: AllShards) -> None:
-    """Raise Refused unless every open session has shown a certificate of the current CA version."""
+    """Raise Refused unless each session and site has shown a certificate of this CA version."""
     rows: list[ShownCertificate] = []
     unknown: list[int] = []
     for shard, reply in (await all_shards.sessions(with_certificates=True)).items():
@@ -32,6 +36,15 @@ async def check_clients(replica: RootReplica, all_shards: AllShards) -> None:
     names += (f"any of shard {s} (its leader is down or outdated)" for s in sorted(unknown))
     if len(names) > NAMED_MAX:
         names[NAMED_MAX:] = [f"{len(names) - NAMED_MAX} more"]
+    if sites := _outdated_sites(replica):
+        raise Refused(
+            f"the old CA is still trusted, because site {', '.join(sites)} has not shown a new "
+            "certificate: check that it runs and reaches this site, and run this again; if it "
+            "will not return, run cfs site forget NAME; or use --shut-out to evict it, and it "
+            "must be rebuilt",
+            clients=[*(f"site {name}" for name in sites), *names],
+            sites=sites,
+        )
     if names:
         raise Refused(
             "the old CA is still trusted, because these clients have not shown a new certificate: "
@@ -40,6 +53,14 @@ async def check_clients(replica: RootReplica, all_shards: AllShards) -> None:
             "evict them, and they lose their unsynced data",
             clients=names,
         )
+
+
+def _outdated_sites(replica: RootReplica) -> list[str]:
+    """Return the names of the sites that this node has not seen with a current certificate."""
+    version, issued = replica.cluster().authority, admission.certificates(replica.state)
+    valid = [c for c in issued if c.role == Role.SITE and not c.revoked]
+    proven = {c.name for c in valid if c.authority == version and c.serial in replica.site_serials}
+    return sorted({c.name for c in valid} - proven)
 
 
 def _outdated(replica: RootReplica, rows: list[ShownCertificate]) -> dict[int, str]:

@@ -7,10 +7,13 @@ import pytest
 import trio
 
 from cfs.cli import authority
-from cfs.core.api import admin
+from cfs.core import levels
+from cfs.core.api import admin, root
+from cfs.core.api.methods import ROOT_MAP
 from cfs.core.api.session import ShownCertificate
 from cfs.core.errors import Refused, Unavailable
 from cfs.core.root import commands
+from cfs.fs.node.site_link import VISIT_EVERY_S, VISIT_S
 from cfs.fs.root.cluster.keys import outdated_clients
 from tests.unit.fs.root.promises.stage import staged
 
@@ -113,7 +116,7 @@ async def test_a_repeated_retirement_waits_for_the_nodes_and_changes_nothing(sta
 
 
 @staged(**ONE_NODE)
-async def test_a_node_that_has_not_loaded_its_certificate_delays_the_end(stage):
+async def test_a_node_that_has_not_loaded_its_certificate_delays_a_step(stage):
     async def call(_method, request, **_options):
         return SimpleNamespace(value=await stage.admin(request.command))
 
@@ -123,11 +126,83 @@ async def test_a_node_that_has_not_loaded_its_certificate_delays_the_end(stage):
         return SimpleNamespace(peer_serial=presented, close=lambda: None)
 
     process = SimpleNamespace(
-        leader=SimpleNamespace(call=call), transport=SimpleNamespace(connect=connect)
+        leader=SimpleNamespace(call=call),
+        transport=SimpleNamespace(connect=connect),
+        view=stage.view,
     )
     presented = await issue(stage, "m1", "meta", 1)
+    check = partial(authority.require_loaded, process, {f"{presented:x}"})
+    with pytest.raises(Unavailable, match="node m1 has not stored"):
+        await check()
     issued = await issue(stage, "m1", "meta", 1)
-    with pytest.raises(Unavailable, match="node m1 still accepts"):
-        await authority.require_loaded(process)
-    for presented in (issued, None):  # noqa: B007
-        await authority.require_loaded(process)
+    with pytest.raises(Unavailable, match="node m1 has not stored"):
+        await check()
+    presented = issued
+    assert await check() == []
+    presented = None
+    assert await check() == ["m1"]
+    await stage.replica.propose(commands.RevokeCertificates(serials=(issued,)))
+    assert await check() == []
+
+
+def call_as_site(stage, serial):
+    context = SimpleNamespace(peer=SimpleNamespace(role="site", serial=serial))
+    stage.server.handlers[ROOT_MAP](context, root.GetMap(have_epoch=0), b"")
+
+
+@staged(**ONE_NODE)
+async def test_each_step_waits_until_the_other_site_calls_with_a_new_certificate(stage):
+    serial = await issue(stage, "site-b", "site")
+    await step(stage, "ca_rotate")
+    for command in ("ca_switch", "ca_retire"):
+        call_as_site(stage, serial)
+        serial = await issue(stage, "site-b", "site")  # the reply has not arrived
+        with pytest.raises(Refused, match="site site-b has not shown"):
+            await stage.admin(command)
+        call_as_site(stage, serial)
+        await step(stage, command)
+
+
+@staged(**ONE_NODE)
+async def test_a_site_is_evicted_only_after_its_time_to_call_and_a_forgotten_one_at_once(stage):
+    async def call(request):
+        return await step(stage, request.RULES.name, **admin.plain(request))
+
+    serial = await issue(stage, "site-b", "site")
+    await step(stage, "ca_rotate")
+    began = trio.current_time()
+    await authority.call_until_accepted(call, admin.CaSwitch(), 60, shut_out=True)
+    assert trio.current_time() - began == pytest.approx(authority.EVICT_SITE_AFTER_S, abs=1)
+    assert authority.EVICT_SITE_AFTER_S > VISIT_EVERY_S + 2 * VISIT_S
+    await stage.replica.propose(commands.RevokeCertificates(serials=(serial,)))
+    await step(stage, "ca_retire")
+
+
+async def rotate_past_a_revoked_node(stage):
+    serial = await issue(stage, "m1", "meta", 1)
+    await stage.replica.propose(commands.RevokeCertificates(serials=(serial,)))
+    for command in ("ca_rotate", "ca_switch", "ca_retire", "ca_retire"):
+        await stage.admin(command)
+
+
+@staged(**ONE_NODE)
+async def test_a_revoked_node_does_not_delay_a_rotation(stage):
+    await rotate_past_a_revoked_node(stage)
+    assert stage.replica.cluster().authority == 3
+
+
+@pytest.mark.old_level
+@staged(**ONE_NODE, level=levels.REVOKED_NODES - 1)
+async def test_an_older_level_waits_for_a_revoked_node_as_older_replicas_do(stage):
+    with pytest.raises(Refused, match="node m1 has not renewed"):
+        await rotate_past_a_revoked_node(stage)
+
+
+@staged(**ONE_NODE)
+async def test_the_master_key_is_replaced_only_once_the_old_ca_is_retired(stage):
+    for command in ("ca_rotate", "ca_switch"):
+        await step(stage, command)
+        with pytest.raises(Refused, match="a CA rotation is unfinished"):
+            await stage.admin("job_start", kind="master-key")
+    await step(stage, "ca_retire")
+    await stage.admin("job_start", kind="master-key")
