@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import trio
 import typer
@@ -33,7 +34,7 @@ from cfs.fs.node import logs
 from cfs.fs.node.configuration import LogSection
 from cfs.fs.node.process import Process
 from cfs.net.retry import retry
-from cfs.net.tasks import open_tasks
+from cfs.net.tasks import open_tasks, run_all
 
 Step = admin.CaRotate | admin.CaSwitch | admin.CaRetire
 
@@ -72,19 +73,20 @@ def rotate(directory: Path, *, wait_s: float, shut_out: bool) -> Iterator[tuple[
 async def _step(directory: Path, command: Step, wait_s: float, *, shut_out: bool) -> int:
     """Run one CA rotation step once the cluster allows it, and wait for its effect."""
     process = Process(directory)
-    earlier: set[str] = set()
 
     async def call(step: Step) -> int:
         return (await _ask(process, step)).version
 
     async def list_and_call(step: Step) -> int:
-        earlier.update(node.serial for node in (await _ask(process, admin.NodeList())).nodes)
+        nodes = (await _ask(process, admin.NodeList())).nodes
+        before.issued.update(int(node.serial, 16) for node in nodes)
         return await call(step)
 
     async with open_tasks() as nursery:
         await nursery.start(process.pool.run)
         await nursery.start(process.view.run)
         nursery.start_soon(process.renew)
+        before = await survey(process)
         version = await call_until_accepted(list_and_call, command, wait_s, shut_out=shut_out)
         with trio.move_on_after(wait_s) as scope:
             while process.node_directory.membership().authority < version:
@@ -95,8 +97,8 @@ async def _step(directory: Path, command: Step, wait_s: float, *, shut_out: bool
         is_last = isinstance(command, admin.CaRetire)
         if is_last:
             await call_until_accepted(call, admin.CaRetire(), wait_s, shut_out=False)
-            earlier.clear()  # every node has renewed, perhaps before a repetition of the step
-        check = partial(require_loaded, process, earlier)
+            before.issued.clear()  # every node has renewed, perhaps before a repetition of the step
+        check = partial(require_loaded, process, before)
         unreached = await retry(check, pause_s=POLL_S, deadline=trio.current_time() + wait_s)
         if is_last and unreached:
             typer.echo(
@@ -114,43 +116,56 @@ async def _ask(process: Process, request: Request[A]) -> A:
     return admin.unpack(request, reply)
 
 
-async def require_loaded(process: Process, earlier: set[str]) -> list[str]:
-    """Raise Unavailable while a node or shard process presents an outdated certificate.
+class Survey(NamedTuple):
+    """The serial numbers of the nodes' certificates at one time."""
 
-    `earlier` has the nodes' serial numbers from before the step. A node loads a certificate
-    together with its bundle, and after it has stored both. Return the names of the nodes that this
-    machine cannot reach.
-    """
+    issued: set[int]
+    presented: dict[str, int | None]
+    """By node or shard process; None if this machine does not reach it."""
+
+
+async def survey(process: Process) -> Survey:
+    """Connect to each node and shard process that is neither out nor revoked."""
     nodes = (await _ask(process, admin.NodeList())).nodes
     serials = {node.node: int(node.serial, 16) for node in nodes}
-    issued = {serials[node.node] for node in nodes if node.serial not in earlier}
-    late: list[str] = []
-    unreached: list[str] = []
+    presented: dict[str, int | None] = {}
 
     async def probe(node: NodeRow) -> None:
+        known = process.view.node(node.node)
+        is_revoked = process.view.refused(serials.get((known and known.parent) or node.node, 0))
+        if node.state == NodeState.OUT or is_revoked:
+            return
+        name = f"{node.role} node {node.name}"
+        presented[name] = None
         with suppress(CfsError), trio.move_on_after(PROBE_TIMEOUT_S):
             connection = await process.transport.connect(node.host, node.port)
             connection.close()
-            if connection.peer_serial not in issued:
-                late.append(node.name)
-            return
-        unreached.append(node.name)
+            presented[name] = connection.peer_serial
 
-    def is_revoked(node: NodeRow) -> bool:
-        known = process.view.node(node.node)
-        return process.view.refused(serials.get((known and known.parent) or node.node, 0))
+    await run_all(probe, nodes)
+    return Survey(set(serials.values()), presented)
 
-    async with open_tasks() as nursery:
-        for node in nodes:
-            if node.state != NodeState.OUT and not is_revoked(node):
-                nursery.start_soon(probe, node)
+
+async def require_loaded(process: Process, before: Survey) -> list[str]:
+    """Raise Unavailable until the nodes present certificates that were issued after `before`.
+
+    A node that has stopped answering since then may not have stored its certificate, and counts as
+    late. Return the names of the nodes that this machine has reached neither time.
+    """
+    now = await survey(process)
+    new = now.issued - before.issued
+    late, unreached = [], []
+    for name, serial in sorted(now.presented.items()):
+        if serial is None and before.presented.get(name) is None:
+            unreached.append(name)
+        elif serial not in new:
+            late.append(name)
     if late:
         raise Unavailable(
-            f"the old CA is still trusted, because node {min(late)} has not stored and loaded a "
-            "new certificate: check its log and that it can write to its directory, and run "
-            "this again"
+            f"the old CA is still trusted, because {late[0]} has not stored and loaded a new "
+            "certificate: check that it runs and can write to its directory, and run this again"
         )
-    return sorted(unreached)
+    return unreached
 
 
 async def call_until_accepted(

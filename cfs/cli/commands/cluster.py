@@ -152,8 +152,8 @@ def rotate_ca(
     HTTPS clients need the new CA. If the command is refused or interrupted, run it again.
 
     After a leak, use --shut-out, which waits only 10 s for clients and 50 s for the other site at
-    each step. An evicted mount loses its unsynced data, and must join again. An evicted site must
-    be rebuilt.
+    each step. An evicted mount loses its unsynced data, and must join again. If either site is
+    evicted, the secondary must be rebuilt.
     """
     for event, version, meaning in authority.rotate(directory, wait_s=wait_s, shut_out=shut_out):
         message = f"CA {version}: {meaning}"

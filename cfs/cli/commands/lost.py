@@ -28,6 +28,7 @@ from cfs.core.api.cluster import Role, effective_scope
 from cfs.core.api.secret_holders import SECRETS, VOLUME_KEYS
 from cfs.core.api.volumes import DEFAULT_NAME, DEFAULT_SCOPE, WHOLE_CLUSTER, Scope
 from cfs.core.errors import NotFound, Refused
+from cfs.core.root.sites import SiteRole
 from cfs.fs.membership.directory import NodeDirectory
 
 ROUNDS_MAX = 10
@@ -65,6 +66,23 @@ def advice(name: str, role: Role, reach: Reach) -> list[str]:
     return [text.format(name=name, volume=option) for text in (*_FIRST.get(role, ()), *remedies)]
 
 
+def link_advice(name: str, peer: str, site_role: str) -> str:
+    """Return the step that ends a lost metadata node's access to the other site.
+
+    Every metadata node holds its site's identity there, and only that site can revoke it.
+    """
+    if site_role == SiteRole.WRITES:
+        return (
+            f"it can still read all files at {peer}: first run cfs site forget {peer} and stop "
+            "that site; rebuild it on empty disks after the other steps"
+        )
+    return (
+        f"it can still read all files at {peer}: first run there cfs site forget {name} and "
+        f"cfs node lost {name} --role site; stop {name}, and rebuild it on empty disks instead "
+        "of rotating its keys"
+    )
+
+
 def lost(
     name: Annotated[
         str, typer.Argument(help="A member as `cfs node list` shows it, or its machine.")
@@ -90,15 +108,14 @@ def lost(
             "(--dir), or create one on a metadata node's machine with cfs node "
             "recover-admin"
         )
-    done, reach = [], _reach_of(directory, name, member_role)
+    reach = _reach_of(directory, name, member_role)
     remains = advice(name, member_role, reach)
     steps = _steps(directory, name, member_role, reach)
     if member_role == Role.PROVISIONER:
         steps = itertools.chain(steps, _revoke_nodes(directory, name, remains))
-    for step in steps:
-        done.append(step)
-        if not as_json:
-            typer.echo(f"done: {step}")
+    done, refusal = _take(steps, as_json=as_json)
+    if member_role == Role.META and (site := call_admin(directory, admin.SiteStatus())).peer:
+        remains.insert(0, link_advice(site.name, site.peer, site.role))
     remains += [
         f"the same machine has {role} {other}, which still has access: cfs node lost {other}"
         for role, other in _others(directory, name)
@@ -109,6 +126,27 @@ def lost(
         )
     for text in () if as_json else remains:
         typer.echo(f"to do: {text}")
+    if refusal is not None:
+        raise refusal
+
+
+def _take(steps: Iterator[str], *, as_json: bool) -> tuple[list[str], Refused | None]:
+    """Run the steps, and return those that succeeded.
+
+    A refusal after the revocation, such as that of a key rotation at a secondary, is returned too,
+    so that the user still learns of the remaining steps.
+    """
+    done: list[str] = []
+    try:
+        for step in steps:
+            done.append(step)
+            if not as_json:
+                typer.echo(f"done: {step}")
+    except Refused as error:
+        if as_json or not done:
+            raise
+        return done, error
+    return done, None
 
 
 def _others(directory: Path, name: str) -> list[tuple[str, str]]:

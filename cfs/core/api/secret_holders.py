@@ -45,8 +45,9 @@ class Secret(NamedTuple):
 MASTER_KEY = Secret(
     "the master key and the CA's key",
     frozenset(),
-    "its directory contains every key, and gives full access until you run, in this "
-    "order: cfs cluster rotate-ca, cfs key replace-master, cfs key rotate --reseal",
+    "its directory contains every key, and can pass for any member: let only your own machines "
+    "reach the nodes until you have run, in this order: cfs cluster rotate-ca --shut-out, cfs key "
+    "replace-master, cfs key rotate --reseal",
 )
 VOLUME_KEYS = Secret(
     "the keys of the volumes that the member reaches",

@@ -4,8 +4,9 @@ A renewal also delivers the bundle of trusted CAs, so each of the three steps of
 for all members to renew. Every renewal uses a new key. The old identity stays valid and in use
 until the new one has been written to disk or the write has failed. A failed write is repeated.
 
-After a CA change, a node presents its new certificate only once that is on disk. The rotation waits
-for this proof, because the node's shard processes and its next start read the disk.
+While two CAs are trusted, a process presents its new certificate only once that is on disk. The
+rotation waits for this proof, because child processes and the next start read the disk. The bundle
+without the old CA is loaded in any case.
 
 The comparison of clocks that times the renewal also gives clients the cluster's time.
 """
@@ -88,9 +89,9 @@ class Renewal:
             may_load = False
             is_outdated = member.authority < self._view.map.authority
             if is_outdated or await self._due(identity):
-                load()  # the rotation has gone on without the proof, and this node must follow
+                load()  # the rotation has gone on without the proof, and this process must follow
                 member, identity = await self._renew(member)
-                may_load = not (is_outdated and self._view.is_node)
+                may_load = not is_outdated or identity.ca_bundle.count(b"BEGIN CERTIFICATE") == 1
             try:
                 if stored is not identity:
                     await self._threads.run(self._node_directory.write_identity, member, identity)

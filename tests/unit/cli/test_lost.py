@@ -4,11 +4,12 @@ from pathlib import Path
 
 import pytest
 
-from cfs.cli.commands.lost import Reach, advice
+from cfs.cli.commands.lost import Reach, _take, advice, link_advice
 from cfs.core.api.cluster import Role
 from cfs.core.api.methods import BY_NAME
 from cfs.core.api.secret_holders import SECRETS
 from cfs.core.api.volumes import DEFAULT_SCOPE, Scope
+from cfs.core.errors import Refused
 
 REMAINS = {role: advice("lost", role, Reach()) for role in Role}
 REMEDIES = {
@@ -40,6 +41,23 @@ def test_a_gateway_of_the_default_volume_exposes_no_secret_of_another():
     steps = advice("gateway", Role.GATEWAY, Reach(DEFAULT_SCOPE, "default"))
     assert any("S3 keys" in step for step in steps)
     assert not any("volumes" in step for step in steps)
+
+
+def test_a_lost_metadata_node_is_cut_off_from_the_other_site_at_the_primary():
+    assert "first run cfs site forget b " in link_advice("a", "b", "writes")
+    for role in ("follows", "aside"):
+        assert "first run there cfs site forget b and" in link_advice("b", "a", role)
+
+
+def test_a_refused_key_rotation_does_not_hide_the_remaining_steps():
+    def steps(*done):
+        yield from done
+        raise Refused("run this command at the primary")
+
+    done, refusal = _take(steps("revoked"), as_json=False)
+    assert (done, str(refusal)) == (["revoked"], "run this command at the primary")
+    with pytest.raises(Refused):
+        _take(steps(), as_json=False)
 
 
 def test_the_manual_has_the_table_of_secrets():

@@ -41,6 +41,7 @@ class Leader:
         self.clock = Clock(0)
         self.reports_time = reports_time
         self.issued: list[float] = []
+        self.bundle = AUTHORITY.bundle
         self.map = SimpleNamespace(authority=0)
 
     async def call(self, method: str, request: Any) -> Any:
@@ -49,10 +50,10 @@ class Leader:
             return root.GetMapReply(map=None, now_ms=now_s * 1000 if self.reports_time else 0)
         self.issued.append(trio.current_time() / DAY_S)
         certificate = AUTHORITY.issue(request.csr, role="client", name="c", now_s=now_s)
-        return SimpleNamespace(certificate=certificate, ca_bundle=AUTHORITY.bundle, map=self.map)
+        return SimpleNamespace(certificate=certificate, ca_bundle=self.bundle, map=self.map)
 
 
-def enrolled(node_directory, leader, *, own_day=0, is_node=False, reload=lambda _identity: None):
+def enrolled(node_directory, leader, *, own_day=0, reload=lambda _identity: None):
     """Write a first identity to a directory, and return the worker that renews it."""
     key = new_key()
     certificate = AUTHORITY.issue(make_request(key), role="client", name="c", now_s=START_S)
@@ -64,7 +65,7 @@ def enrolled(node_directory, leader, *, own_day=0, is_node=False, reload=lambda 
         map=leader.map,
         epoch=1,
         offer=lambda *_: False,
-        is_node=is_node,
+        is_node=False,
         time=TrustedClock(Clock(own_day)),
     )
     return Renewal(
@@ -116,18 +117,17 @@ class FillingDirectory(NodeDirectory):
         super().write_identity(membership, identity)
 
 
-@pytest.mark.parametrize(("is_node", "loads"), [(True, [0, 1]), (False, [1, 2])])
-def test_a_failed_write_is_repeated_and_a_node_presents_what_it_has_stored(
-    tmp_path, is_node, loads
-):
+def test_a_failed_write_is_repeated_and_delays_all_but_the_retirement_of_a_ca(tmp_path):
     directory, leader, loaded = FillingDirectory(tmp_path), Leader(reports_time=True), []
-    renewal = enrolled(directory, leader, is_node=is_node, reload=loaded.append)
+    renewal = enrolled(directory, leader, reload=loaded.append)
+    both = AUTHORITY.bundle + Authority.create(bytes(16), now_s=START_S).bundle
 
     async def main():
         async with trio.open_nursery() as nursery:
             await nursery.start(renewal.run)
             directory.is_full = True
-            for leader.map.authority, count in enumerate(loads, 1):
+            for leader.bundle, count in ((both, 0), (both, 1), (AUTHORITY.bundle, 3)):
+                leader.map.authority += 1
                 await trio.sleep(60)
                 assert len(loaded) == count
             directory.is_full = False
@@ -135,5 +135,5 @@ def test_a_failed_write_is_repeated_and_a_node_presents_what_it_has_stored(
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
-    assert len(leader.issued) == len(loaded) == directory.membership().authority == 2
+    assert len(leader.issued) == len(loaded) == directory.membership().authority == 3
     assert directory.identity().certificate == loaded[-1].certificate

@@ -29,6 +29,7 @@ from cfs.core.kv import Reader
 from cfs.core.root import commands, records
 from cfs.core.root.sites import PLAIN
 from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.root.cluster.keys import admission
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.vault import Vault
@@ -219,7 +220,12 @@ class MasterKey:
 
     def _check(self, _spec: dict[str, Any]) -> None:
         """Raise Refused during a CA rotation: the old CA's holder could fetch the new key."""
-        if self._vault.authority(self._replica.state).others:
+        state, version = self._replica.state, self._replica.cluster().authority
+        issued = admission.certificates(state)
+        outdated = {c.serial for c in issued if c.authority < version and not c.revoked}
+        running = (r.node for r in self._replica.nodes() if r.node.state not in _OFFLINE)
+        is_late = any(node.is_meta_node and node.serial in outdated for node in running)
+        if is_late or self._vault.authority(state).others:
             raise Refused(
                 "a CA rotation is unfinished, so the old CA would give access to the new master "
                 "key: run cfs cluster rotate-ca first"

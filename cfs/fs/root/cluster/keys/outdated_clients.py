@@ -40,17 +40,17 @@ async def check_clients(replica: RootReplica, all_shards: AllShards) -> None:
         raise Refused(
             f"the old CA is still trusted, because site {', '.join(sites)} has not shown a new "
             "certificate: check that it runs and reaches this site, and run this again; if it "
-            "will not return, run cfs site forget NAME; or use --shut-out to evict it, and it "
-            "must be rebuilt",
+            "will not return, promote this site if needed, and run cfs site forget NAME; or use "
+            "--shut-out, after which the secondary must be rebuilt",
             clients=[*(f"site {name}" for name in sites), *names],
             sites=sites,
         )
     if names:
         raise Refused(
             "the old CA is still trusted, because these clients have not shown a new certificate: "
-            f"{', '.join(names)}: wake each machine or let its upload finish, and run this again; "
-            "if one will not return, run cfs admin sessions --end SESSION; or use --shut-out to "
-            "evict them, and they lose their unsynced data",
+            f"{', '.join(names)}: wake each machine, let its upload finish or let it write to its "
+            "directory, and run this again; if one will not return, run cfs admin sessions --end "
+            "SESSION; or use --shut-out to evict them, and they lose their unsynced data",
             clients=names,
         )
 

@@ -62,7 +62,11 @@ class RotationCommands:
         async with self._vault.changing:
             if not request.shut_out:
                 await self._check_clients()
-            return await self._set_authority(self._vault.next_authority(self._replica.state))
+            try:
+                following = self._vault.next_authority(self._replica.state)
+            except NotFound:
+                raise NotFound("another command is rotating the CA: let it finish") from None
+            return await self._set_authority(following)
 
     async def _ca_retire(self, request: admin.CaRetire, _by: str) -> admin.Version:
         async with self._vault.changing:

@@ -11,7 +11,7 @@ from cfs.core import levels
 from cfs.core.api import admin, root
 from cfs.core.api.methods import ROOT_MAP
 from cfs.core.api.session import ShownCertificate
-from cfs.core.errors import Refused, Unavailable
+from cfs.core.errors import NotFound, Refused, Unavailable
 from cfs.core.root import commands
 from cfs.fs.node.site_link import VISIT_EVERY_S, VISIT_S
 from cfs.fs.root.cluster.keys import outdated_clients
@@ -131,16 +131,18 @@ async def test_a_node_that_has_not_loaded_its_certificate_delays_a_step(stage):
         view=stage.view,
     )
     presented = await issue(stage, "m1", "meta", 1)
-    check = partial(authority.require_loaded, process, {f"{presented:x}"})
+    check = partial(authority.require_loaded, process, await authority.survey(process))
     with pytest.raises(Unavailable, match="node m1 has not stored"):
         await check()
     issued = await issue(stage, "m1", "meta", 1)
-    with pytest.raises(Unavailable, match="node m1 has not stored"):
-        await check()
+    for presented in (presented, None):  # noqa: B007, B020 - then it is stopped for a repair
+        with pytest.raises(Unavailable, match="node m1 has not stored"):
+            await check()
+    behind_a_firewall = await authority.survey(process)
+    assert await authority.require_loaded(process, behind_a_firewall) == ["meta node m1"]
     presented = issued
     assert await check() == []
     presented = None
-    assert await check() == ["m1"]
     await stage.replica.propose(commands.RevokeCertificates(serials=(issued,)))
     assert await check() == []
 
@@ -204,5 +206,16 @@ async def test_the_master_key_is_replaced_only_once_the_old_ca_is_retired(stage)
         await step(stage, command)
         with pytest.raises(Refused, match="a CA rotation is unfinished"):
             await stage.admin("job_start", kind="master-key")
-    await step(stage, "ca_retire")
+    await stage.admin("ca_retire")
+    with pytest.raises(Refused, match="a CA rotation is unfinished"):
+        await stage.admin("job_start", kind="master-key")
+    await issue(stage, "m1", "meta", 1)
     await stage.admin("job_start", kind="master-key")
+
+
+@staged(**ONE_NODE)
+async def test_the_slower_of_two_rotations_is_told_of_the_other(stage):
+    for command in ("ca_rotate", "ca_rotate", "ca_switch"):
+        await step(stage, command)
+    with pytest.raises(NotFound, match="another command is rotating the CA"):
+        await stage.admin("ca_switch")
