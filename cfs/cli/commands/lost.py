@@ -34,13 +34,19 @@ from cfs.fs.membership.directory import NodeDirectory
 ROUNDS_MAX = 10
 """Maximum revocation rounds; a certificate may be renewed while it is being revoked."""
 _MAKES_MEMBERS = (Role.ADMIN, Role.META)
-_MEMBERS = "check 'cfs node list' for unknown members, and revoke them"
+_MEMBERS = (
+    "check 'cfs node list' for unknown members, and run cfs node lost for each, which also revokes "
+    "the tokens that they have created meanwhile"
+)
 _FIRST = {
     Role.STORAGE: (
         "its disks hold ciphertext only; their data is rebuilt on other nodes (cfs status)",
     ),
-    Role.ADMIN: (_MEMBERS, "if one of them is a metadata node, run cfs node lost for it too"),
-    Role.META: ("cfs node remove {name}", _MEMBERS),
+    Role.ADMIN: (_MEMBERS,),
+    Role.META: (
+        "once a replacement has joined (cfs node add): cfs node out {name}, cfs node remove {name}",
+        _MEMBERS,
+    ),
     Role.PROVISIONER: (
         "put a new token into the Secret: cfs node token --role provisioner --name {name}",
     ),
@@ -143,9 +149,9 @@ def _take(steps: Iterator[str], *, as_json: bool) -> tuple[list[str], Refused | 
             if not as_json:
                 typer.echo(f"done: {step}")
     except Refused as error:
-        if as_json or not done:
+        if not done:
             raise
-        return done, error
+        return done, Refused(f"the member is revoked, but a later step was refused: {error}")
     return done, None
 
 

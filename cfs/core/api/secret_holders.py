@@ -28,7 +28,7 @@ class Secret(NamedTuple):
     receivers: frozenset[Role]
     """The roles that the root leader sends it to, besides the metadata nodes."""
     remedy: str
-    """The advice after a holder is lost. `{volume}` stands for the option that names its volume."""
+    """The advice after a holder is lost. `{name}` is its name; `{volume}` selects its volume."""
     audience: Audience = Audience.NO_TENANTS
 
     def is_held_by(self, role: str, scope: Scope = WHOLE_CLUSTER) -> bool:
@@ -46,8 +46,8 @@ MASTER_KEY = Secret(
     "the master key and the CA's key",
     frozenset(),
     "its directory contains every key, and can pass for any member: let only your own machines "
-    "reach the nodes until you have run, in this order: cfs cluster rotate-ca --shut-out, cfs key "
-    "replace-master, cfs key rotate --reseal",
+    "reach the nodes until you have run, in this order: cfs cluster rotate-ca --shut-out, cfs node "
+    "lost {name} --role meta again, cfs key replace-master, cfs key rotate --reseal",
 )
 VOLUME_KEYS = Secret(
     "the keys of the volumes that the member reaches",

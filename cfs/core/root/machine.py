@@ -221,6 +221,7 @@ def require_renewed_nodes(kv: Reader) -> None:
             raise Refused(
                 f"node {node.name} has not renewed its certificate since the last CA "
                 "change: start it and wait, or set it out"
+                + ("; if it will not return, run cfs node lost" if skips_revoked else "")
             )
 
 

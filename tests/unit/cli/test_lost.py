@@ -54,8 +54,9 @@ def test_a_refused_key_rotation_does_not_hide_the_remaining_steps():
         yield from done
         raise Refused("run this command at the primary")
 
-    done, refusal = _take(steps("revoked"), as_json=False)
-    assert (done, str(refusal)) == (["revoked"], "run this command at the primary")
+    done, refusal = _take(steps("revoked"), as_json=True)
+    assert done == ["revoked"]
+    assert str(refusal).endswith("a later step was refused: run this command at the primary")
     with pytest.raises(Refused):
         _take(steps(), as_json=False)
 

@@ -6,9 +6,10 @@ from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.volumes import DEFAULT_NAME, DEFAULT_SCOPE, WHOLE_CLUSTER, Scope
-from cfs.core.errors import Malformed, NotFound
+from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.ids import DEFAULT_VOLUME
 from cfs.core.root import commands, records, volumes
+from cfs.core.root.map import read_map
 from cfs.core.root.records import CertificateRecord, TokenRecord
 from cfs.fs.root.cluster.keys.admission import KEPT_MS
 from cfs.fs.root.cluster.nodes import find_node
@@ -185,8 +186,29 @@ class EnrolmentCommands:
             raise Malformed(f"{'role' if request.name else 'name'} is missing")
         if not serials:
             raise NotFound("no current certificate has that name; see cfs node list")
+        self._check_majorities(serials)
         revoked = await self._replica.propose(commands.RevokeCertificates(serials=serials))
         return admin.Revoked(revoked=revoked)
+
+    def _check_majorities(self, serials: tuple[int, ...]) -> None:
+        """Raise Refused if a Raft group would permanently lose a majority that still runs."""
+        cluster_map = read_map(self._replica.state)
+        assert cluster_map is not None
+        nodes = {node.node_id: node for node in cluster_map.nodes}
+        revoked = {c.serial for c in self._certificates() if c.revoked}
+        for group in cluster_map.groups:
+            owners = [nodes[nodes[v].parent or v] for v in group.voters if v in nodes]
+            valid = [node for node in owners if node.serial not in revoked]
+            leaving = [node for node in valid if node.serial in serials]
+            is_running = any(node.state in (NodeState.IN, NodeState.DRAINING) for node in leaving)
+            if is_running and 2 * (len(valid) - len(leaving)) <= len(group.voters):
+                name = leaving[0].name
+                raise Refused(
+                    f"the metadata would have no majority without {name}, so nothing was revoked: "
+                    "add metadata nodes until three are in service (cfs node add), and run this "
+                    f"again; if only a copy of {name}'s directory is lost, block its access with a "
+                    "firewall and rotate the CA instead (see 'After a theft' in the manual)"
+                )
 
     async def _record_unknown(self, serial: int) -> None:
         """Record an unknown certificate so that it can be revoked.

@@ -219,3 +219,23 @@ async def test_the_slower_of_two_rotations_is_told_of_the_other(stage):
         await step(stage, command)
     with pytest.raises(NotFound, match="another command is rotating the CA"):
         await stage.admin("ca_switch")
+
+
+@staged(**ONE_NODE)
+async def test_the_only_metadata_node_is_not_revoked(stage):
+    serial = await issue(stage, "m1", "meta", 1)
+    for selection in ({"name": "m1", "role": "meta"}, {"serial": f"{serial:016x}"}):
+        with pytest.raises(Refused, match="no majority without m1"):
+            await stage.admin("revoke", **selection)
+    await issue(stage, "m1", "meta", 1)
+    assert await stage.admin("revoke", serial=f"{serial:016x}") == {"revoked": 1}  # an old one
+
+
+@staged(machines=())
+async def test_one_of_three_metadata_nodes_is_revoked_but_not_a_second(stage):
+    for number in (2, 3):
+        await issue(stage, f"m{number}", "meta", number)
+    assert (await stage.admin("revoke", name="m3", role="meta"))["revoked"]
+    assert not (await stage.admin("revoke", name="m3", role="meta"))["revoked"]
+    with pytest.raises(Refused, match="no majority without m2"):
+        await stage.admin("revoke", name="m2", role="meta")
