@@ -107,8 +107,13 @@ class AddressLeases:
             elif now >= (self.settled_at if lease is None else lease.until) and (
                 best := self._best(now, address, 0.0)
             ):
-                until = self.gateways[best].at + TAKEOVER_S
-                self._leases[address] = _Lease(best, until, lease.connections if lease else ())
+                seen, connections = self.gateways[best], lease.connections if lease else ()
+                # A gateway whose clock stood still has missed the end of its lease. It must drop
+                # the calls from that time first, because another one may have answered them.
+                is_stale = address in seen.heartbeat.held
+                self._leases[address] = _Lease(
+                    best, seen.at + TAKEOVER_S, connections, withdrawn=is_stale
+                )
 
     def _renew(self, now: float, name: str, address: str) -> bool:
         heartbeat, lease = self.gateways[name].heartbeat, self._leases.get(address)

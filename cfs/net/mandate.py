@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
@@ -20,10 +20,14 @@ from cfs.core.errors import FsError
 class Mandate:
     """One tenure of a lease. After a lapse it is in doubt, until it is extended or revoked."""
 
-    def __init__(self) -> None:
+    def __init__(self, renew: Callable[[], None] = lambda: None) -> None:
+        """`renew` asks the owner to renew the lease now, instead of at its next turn."""
+        self._renew = renew
         self.is_revoked = False
         self.until = -math.inf
         """The trio time at which the mandate lapses."""
+        self.since = -math.inf
+        """The trio time at which the last successful renewal was requested."""
         self._changed = trio.Event()
 
     @property
@@ -31,10 +35,10 @@ class Mandate:
         """Whether no successor can have taken over."""
         return trio.current_time() < self.until
 
-    def extend(self, until: float) -> None:
-        """Set `until`, and wake the tasks that wait for it."""
+    def extend(self, until: float, *, since: float = math.inf) -> None:
+        """Record a renewal, and wake the tasks that wait for it. Without a lease, omit `since`."""
         assert not self.is_revoked
-        self.until = until
+        self.until, self.since = until, since
         self._changed.set()
         self._changed = trio.Event()
 
@@ -43,11 +47,17 @@ class Mandate:
         self.is_revoked, self.until = True, -math.inf
         self._changed.set()
 
-    async def confirm(self) -> None:
-        """Wait while the mandate is in doubt. Raises ETIMEDOUT if it is revoked."""
-        while not self.is_valid:
+    def is_confirmed(self, since: float) -> bool:
+        """Return whether it is valid by a renewal that was not requested before a trio time."""
+        return self.is_valid and self.since >= since
+
+    async def confirm(self, since: float = -math.inf) -> None:
+        """Wait until `is_confirmed`. Raises ETIMEDOUT if the mandate is revoked."""
+        while not self.is_confirmed(since):
             if self.is_revoked:
                 raise FsError(errno.ETIMEDOUT, "this gateway has lost its lease to another one")
+            if self.since < since:
+                self._renew()
             await self._changed.wait()
 
 

@@ -14,7 +14,7 @@ gives it work is noted, and that it does not rest while it waits for some time t
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import NoReturn
 
 import trio
@@ -75,6 +75,22 @@ async def until_due(
         await trio.sleep_forever()
 
 
+class Prompt:
+    """Lets other tasks end the pause of `run_periodically`."""
+
+    def __init__(self) -> None:
+        self._pause = trio.CancelScope()
+
+    def __call__(self) -> None:
+        """Start another step now, or when the running one has succeeded."""
+        self._pause.cancel()
+
+    def arm(self) -> trio.CancelScope:
+        """Forget the earlier calls, and return a scope that the next one cancels."""
+        self._pause = trio.CancelScope()
+        return self._pause
+
+
 async def run_periodically(
     step: Callable[[], Awaitable[object]],
     interval_s: float | Callable[[], float],
@@ -86,13 +102,15 @@ async def run_periodically(
     retry_s: float | None = None,
     tolerate: tuple[type[Exception], ...] = (CfsError,),
     worker: Worker | None = None,
+    prompt: Prompt | None = None,
     **log_fields: object,
 ) -> NoReturn:
     """Run `step` until cancelled, with a pause of `interval_s` after each run.
 
     A fixed interval may end early, as `next_poll_at` describes. An interval that a function
     computes, the pause of `wait_first` and `retry_s` last their full time. `rests` lets a worker
-    with a fixed interval rest after a successful step, as in `pause_or_rest`.
+    with a fixed interval rest after a successful step, as in `pause_or_rest`. `prompt` ends
+    the pause after such a step early.
 
     An error listed in `tolerate` is logged as `failure_event` and kept in `worker.last_error` until
     a step succeeds; `retry_s` then replaces the interval. Any other error ends the loop, as does
@@ -108,7 +126,7 @@ async def run_periodically(
         if wait_first:
             await trio.sleep(interval())
         while True:
-            events = activity.count
+            events, prompted = activity.count, prompt.arm() if prompt else None
             try:
                 await step()
             except tolerate as error:
@@ -129,4 +147,5 @@ async def run_periodically(
                 await trio.sleep(interval_s())
             else:
                 has_seen_all = not failure and events == activity.count
-                await until_due(interval_s, rests=has_seen_all and rests, rest_s=rest_s)
+                with nullcontext() if prompted is None or failure else prompted:
+                    await until_due(interval_s, rests=has_seen_all and rests, rest_s=rest_s)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from ipaddress import IPv4Address
 
 import trio
@@ -28,13 +28,13 @@ from cfs.fs.gateway.service import Service
 from cfs.net import interfaces
 from cfs.net.log import LOG
 from cfs.net.mandate import Mandate
-from cfs.net.periodic import run_periodically
+from cfs.net.periodic import Prompt, run_periodically
 from cfs.net.tasks import open_tasks
 from cfs.net.workers import Worker
 
 RETRY_S = 0.2
 ANNOUNCEMENTS = 3
-"""How often a gateway announces a newly acquired IP address, once per heartbeat.
+"""How often a gateway announces a newly acquired IP address, in successive heartbeats.
 
 Announcements are repeated because packets may be lost.
 """
@@ -48,8 +48,9 @@ FILE_PROTOCOLS = frozenset({"nfs", "smb"})
 class _Held:
     interface: int
     orphaned: list[Connection]
+    mandate: Mandate
     announcements: int = ANNOUNCEMENTS
-    mandate: Mandate = field(default_factory=Mandate)
+    announced_at: float = -math.inf
 
 
 class Failover:
@@ -70,6 +71,7 @@ class Failover:
         self._dropped: list[Connection] = []
         """The connections to released addresses, until the root leader has been told of them."""
         self._valid_until = -math.inf
+        self._renew = Prompt()
         self._changing = trio.Lock()
         self._error = ""
         self._failed_at = -math.inf
@@ -100,6 +102,7 @@ class Failover:
             failure_event="gateway_heartbeat_failed",
             retry_s=RETRY_S,
             tolerate=(CfsError, OSError),
+            prompt=self._renew,
         )
 
     def _is_leased(self) -> bool:
@@ -147,21 +150,23 @@ class Failover:
                 self._error = ""
             try:
                 for address in orders.granted:
-                    await self._hold(address, usable[address], orders.orphaned)
+                    await self._hold(address, usable[address], orders.orphaned, sent)
             except (OSError, CfsError) as error:
                 self._error = f"cannot serve the address {address}: {error}"
                 self._failed_at = trio.current_time()
                 LOG.error("service_address_failed", address=address, error=str(error))
                 await self._release_except(())
 
-    async def _hold(self, address: str, interface: int, orphaned: Sequence[Connection]) -> None:
+    async def _hold(
+        self, address: str, interface: int, orphaned: Sequence[Connection], sent: float
+    ) -> None:
         left_s = round(self._valid_until - trio.current_time())
         if left_s <= 0:
             return
         interfaces.lease(interface, address, left_s)
         is_new = address not in self.held
-        held = self.held.setdefault(address, _Held(interface, []))
-        held.mandate.extend(self._valid_until)
+        held = self.held.setdefault(address, _Held(interface, [], Mandate(self._renew)))
+        held.mandate.extend(self._valid_until, since=sent)
         if is_new:
             for service in self._services:
                 await service.address_gained(address, held.mandate)
@@ -169,9 +174,10 @@ class Failover:
         if added := {c for c in orphaned if c[0] == address}.difference(held.orphaned):
             # A previous holder that was cut off reports its connections late.
             held.orphaned = (sorted(added) + held.orphaned)[: 2 * CLIENTS_MAX]
-            held.announcements = ANNOUNCEMENTS
-        if held.announcements:
-            held.announcements -= 1
+            held.announcements, held.announced_at = ANNOUNCEMENTS, -math.inf
+        # Early renewals must not send all announcements into one burst of packet loss.
+        if held.announcements and sent >= held.announced_at + HEARTBEAT_S / 2:
+            held.announcements, held.announced_at = held.announcements - 1, sent
             interfaces.announce(interface, address)
             try:
                 interfaces.tickle(held.orphaned)

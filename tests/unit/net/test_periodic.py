@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 from trio.testing import MockClock
 
 from cfs.core.errors import Refused
-from cfs.net.periodic import next_poll_at, run_periodically
+from cfs.net.periodic import Prompt, next_poll_at, run_periodically
 from cfs.net.workers import Worker
 
 
@@ -36,6 +36,32 @@ def play(outcomes, **options):
 def test_a_failure_is_retried_sooner_and_reported_until_a_step_succeeds():
     steps = play([Refused("full"), None, KeyError()], failure_event="failed", retry_s=1)
     assert steps == [(0, ""), (1, "full"), (11, "")]
+
+
+@pytest.mark.parametrize(
+    ("at", "fails", "starts"),
+    [(0.5, False, [0, 1, 12]), (3, False, [0, 3, 14]), (3, True, [0, 11])],
+)
+def test_a_prompt_starts_one_more_step_unless_the_last_has_failed(at, fails, starts):
+    prompt, started = Prompt(), []
+
+    async def step():
+        started.append(trio.current_time())
+        await trio.sleep(1)
+        if fails:
+            raise Refused("full")
+
+    async def main():
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(lambda: run_periodically(step, 10, failure_event="x", prompt=prompt))
+            await trio.sleep(at)
+            prompt()
+            prompt()
+            await trio.sleep_until(15)
+            tasks.cancel_scope.cancel()
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))
+    assert started == starts
 
 
 def test_a_repeated_failure_is_logged_once_a_minute():

@@ -711,8 +711,8 @@ class Lane:
                 self._sending[scope] = part
                 try:
                     await _check_sendable(part)
-                    while mandate := _lapsed(part):
-                        await mandate.confirm()
+                    while mandate := _lapsed(part, self._leader_clock.received_at):
+                        await mandate.confirm(self._leader_clock.received_at)
                     return await self._send(self._request(part, first, acked))
                 except Refused as refusal:
                     if not self._leader_clock.learn(refusal):
@@ -782,8 +782,8 @@ def _needs_mandate(op: Any) -> bool:
     return is_host_lock or isinstance(op, (*CHANGES, meta.Acquire, meta.UnlockHosts))
 
 
-def _lapsed(part: list[PendingOp]) -> Mandate | None:
-    return next((w.mandate for w in part if w.mandate and not w.mandate.is_valid), None)
+def _lapsed(part: list[PendingOp], since: float = -math.inf) -> Mandate | None:
+    return next((w.mandate for w in part if w.mandate and not w.mandate.is_confirmed(since)), None)
 
 
 async def _check_sendable(part: list[PendingOp]) -> None:

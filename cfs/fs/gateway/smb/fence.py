@@ -8,6 +8,7 @@ end with the lease renewed, and its clients then keep their open files.
 from __future__ import annotations
 
 import errno
+import math
 from contextlib import suppress
 from functools import partial
 
@@ -21,6 +22,7 @@ from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult, PendingReply
 from cfs.fs.gateway.fuse.kernel.restrictions import CHANGES
 from cfs.net.mandate import Mandate, under
+from cfs.net.periodic import Prompt
 
 _FENCED = (*CHANGES, Opcode.OPEN, Opcode.GETLK, Opcode.SETLK, Opcode.SETLKW)
 
@@ -30,16 +32,18 @@ class Fence:
 
     def __init__(self, files: Files) -> None:
         self._client = files.client
-        self._mandate = Mandate()
+        self.renew = Prompt()
+        """Is called when a request needs an early renewal of the lease."""
+        self._mandate = Mandate(self.renew)
 
-    def open_until(self, until: float) -> None:
-        """Admit requests, including the waiting ones, until a trio time."""
-        self._mandate.extend(until)
+    def open_until(self, until: float, *, since: float = math.inf) -> None:
+        """Admit requests, including the waiting ones, until a trio time; see `Mandate.extend`."""
+        self._mandate.extend(until, since=since)
 
     def reset(self) -> None:
         """Fail the waiting requests, and hold back new ones; call when their Samba is killed."""
         self._mandate.revoke()
-        self._mandate = Mandate()
+        self._mandate = Mandate(self.renew)
 
     def wrap(self, table: Table) -> Table:
         """Put a dispatch table behind the fence."""

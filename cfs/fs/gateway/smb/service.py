@@ -95,6 +95,8 @@ class SmbService:
         self._stranded: set[tuple[str, int]] = set()
         """The peers of connections to a floating IP address that has moved away."""
         self._leased_until = -math.inf
+        self._polled_at = -math.inf
+        """When the last answered poll was sent."""
         self._holding = False
         """Whether Samba may be serving the SMB-only shares."""
         self._server: Server | None = None
@@ -203,6 +205,7 @@ class SmbService:
             POLL_S,
             worker=Worker("smb-poll"),
             failure_event="smb_poll_failed",
+            prompt=self._adapter.fence.renew,
         )
         supervise = partial(
             run_periodically,
@@ -258,6 +261,7 @@ class SmbService:
         reply = await self._call(request)
         if reply.stranded:
             self._stranded |= self._peers(None).intersection(reply.stranded)
+        self._polled_at = sent
         self._leased_until = sent + LEASE_S - WITHDRAW_S if reply.leased else -math.inf
         self._server, self._adapter.macs = reply.server, reply.server is not None
         self._renew_fence()
@@ -323,7 +327,10 @@ class SmbService:
 
     def _renew_fence(self) -> None:
         if (epoch := self._epoch()) is not None and epoch == self._samba_epoch:
-            self._adapter.fence.open_until(self._leased_until if epoch else math.inf)
+            if epoch:
+                self._adapter.fence.open_until(self._leased_until, since=self._polled_at)
+            else:
+                self._adapter.fence.open_until(math.inf)
 
     def _epoch(self) -> int | None:
         """Return the epoch of this gateway's lease, even if expired; 0 if it needs none."""
