@@ -6,7 +6,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from tests.guests.network import Host
+from tests.guests.network import Host, kill
 from tests.system.cluster import Cluster, until
 
 CFS = (sys.executable, "-m", "cfs.cli.main")
@@ -30,6 +30,16 @@ class Servers:
     def admin(self, *args, **options):
         return self.cluster.cfs(*args, "--dir", self.cluster.state / "admin", **options).stdout
 
+    def restart_meta(self):
+        """Kill the metadata node and start it again, so that every group has a new leader."""
+        kill(self._meta)
+        self._start_meta()
+
+    def _start_meta(self):
+        words = "serve", "meta", "--dir", self.cluster.state / "meta1"
+        self._meta = self.hub.start(*CFS, *words, log=self.base / "meta.log")
+        until(lambda: self.hub.listens(7101), seconds=120, what="the metadata node listens")
+
     def _start_cluster(self, host):
         state = self.cluster.state
         self.cluster.cfs(
@@ -52,8 +62,7 @@ class Servers:
             "--groups",
             16,
         )
-        self.hub.start(*CFS, "serve", "meta", "--dir", state / "meta1", log=self.base / "meta.log")
-        until(lambda: self.hub.listens(7101), seconds=120, what="the metadata node listens")
+        self._start_meta()
         self.cluster.cfs(
             "node",
             "join",

@@ -123,16 +123,20 @@ def test_a_gateway_that_returns_from_a_stall_drops_the_files_that_it_held(rig):
     assert roles(rig) == [standby, server]
 
 
-def test_samba_closes_the_files_of_a_hung_forwarder_and_no_others(rig):
+@pytest.mark.parametrize("moment", ["after connecting", "before an election"])
+def test_samba_closes_the_files_of_a_hung_forwarder_and_no_others(rig, moment):
     server, standby = roles(rig)
     own, address = server.host.address, standby.host.address
     client(rig, own, f"put {__file__} moved; put {__file__} stayed")
-    with session(rig, address) as send_forwarded, session(rig, own) as send_direct:
-        send_forwarded("open moved", "for read/write fnum")
+    with session(rig, own) as send_direct, contextlib.ExitStack() as stack:
         send_direct("open stayed", "for read/write fnum")
-        time.sleep(3 * POLL_S)
-        assert "SHARING_VIOLATION" in client(rig, own, "del moved")
+        stack.enter_context(session(rig, address))("open moved", "for read/write fnum")
+        if moment == "before an election":
+            time.sleep(3 * POLL_S)
         with paused(standby.process.pid):
+            assert "SHARING_VIOLATION" in client(rig, own, "del moved")
+            if moment == "before an election":
+                rig.restart_meta()
             until(
                 lambda: "NT_STATUS" not in client(rig, own, "del moved"), seconds=60, what="a close"
             )

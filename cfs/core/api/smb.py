@@ -126,6 +126,8 @@ class Poll(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Whether the gateway runs no Samba and does not want the lease."""
     forwarded: tuple[tuple[str, int], ...] = ()
     """The addresses and ports from which it forwards clients."""
+    forwarders: dict[str, tuple[tuple[str, int], ...]] = {}
+    """The last `PollReply.forwarders`, from which a new leader learns of silent gateways."""
 
 
 class PollReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -143,6 +145,8 @@ class PollReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The index in the root group's log at which the table was read; 0 from an older leader."""
     stranded: tuple[tuple[str, int], ...] = ()
     """For the holder, the last `Poll.forwarded` of the gateways that are down."""
+    forwarders: dict[str, tuple[tuple[str, int], ...]] = {}
+    """For the holder, the last `Poll.forwarded` of each gateway that forwards any client."""
 
 
 def share_key(name: str) -> str:

@@ -9,9 +9,10 @@ programs' calls with EHOSTDOWN while an accepted connection has no answer.
 
 from __future__ import annotations
 
+import math
 import os
 import socket
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -32,6 +33,8 @@ ATTEMPT_S = 2.0
 PROBE_S = 1.0
 """The interval between test connections to a server that answers."""
 RETRY_S = 0.25
+REPORT_S = 10.0
+"""How long a new connection waits for a root leader to learn of it; longer than an election."""
 UNREACHABLE_S = 20.0
 """How long a server is unreachable before that is an error; longer than a failover."""
 _KEEPALIVE = {socket.TCP_KEEPIDLE: 10, socket.TCP_KEEPINTVL: 5, socket.TCP_KEEPCNT: 4}
@@ -49,7 +52,11 @@ class _Link:
 class Forwarder:
     """The listening sockets and forwarded connections of one gateway."""
 
-    def __init__(self, nursery: trio.Nursery, port: int) -> None:
+    def __init__(
+        self, nursery: trio.Nursery, port: int, report: Callable[[], Awaitable[None]]
+    ) -> None:
+        """`report` returns when Samba can end the present `sources` without this process."""
+        self._report = report
         self._nursery = nursery
         self._port = port
         self._server: Server | None = None
@@ -139,6 +146,9 @@ class Forwarder:
                     with server.socket:
                         link.source = server.socket.getsockname()[:2]
                         mandate = self._mandates.get(link.local)
+                        link.scope.deadline = trio.current_time() + REPORT_S
+                        await self._report()
+                        link.scope.deadline = math.inf
                         await _join(trio.SocketStream(client), server, mandate)
                     await self.probe()  # if Samba has died, the client must not get in again
         finally:

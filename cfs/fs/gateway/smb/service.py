@@ -95,8 +95,10 @@ class SmbService:
         self._stranded: set[tuple[str, int]] = set()
         """The peers of connections to a floating IP address that has moved away."""
         self._leased_until = -math.inf
-        self._polled_at = -math.inf
-        """When the last answered poll was sent."""
+        self._polled = Mandate(self._adapter.fence.renew)
+        """Never lapses, and is renewed by every answered poll."""
+        self._forwarders: dict[str, tuple[tuple[str, int], ...]] = {}
+        """See `Poll.forwarders`."""
         self._holding = False
         """Whether Samba may be serving the SMB-only shares."""
         self._server: Server | None = None
@@ -124,7 +126,7 @@ class SmbService:
         mounted = await trio.to_thread.run_sync(self._mount)
         try:
             async with open_tasks() as tasks:
-                self._forwarder = Forwarder(tasks, self._configuration.port)
+                self._forwarder = Forwarder(tasks, self._configuration.port, self._report_sources)
                 await tasks.start(self._serve_mount, mounted)
                 await self._serve_samba(mounted.device, stopped, task_status.started)
                 tasks.cancel_scope.cancel()
@@ -257,11 +259,11 @@ class SmbService:
             port=self._configuration.port,
             resigns=resigns,
             forwarded=self._forwarder.sources if self._server else (),
+            forwarders=self._forwarders,
         )
         reply = await self._call(request)
-        if reply.stranded:
-            self._stranded |= self._peers(None).intersection(reply.stranded)
-        self._polled_at = sent
+        self._note_forwarders(reply)
+        self._polled.extend(math.inf, since=sent)
         self._leased_until = sent + LEASE_S - WITHDRAW_S if reply.leased else -math.inf
         self._server, self._adapter.macs = reply.server, reply.server is not None
         self._renew_fence()
@@ -271,6 +273,21 @@ class SmbService:
             self._paths.assign((share.path, share.volume) for share in reply.table.shares)
         await self._follow_paths()
         self._polled_index = reply.index
+
+    def _note_forwarders(self, reply: PollReply) -> None:
+        self._forwarders = reply.forwarders
+        if stranded := set(reply.stranded):
+            ended = stranded - self._peers(None)  # other clients may get these ports
+            self._stranded |= stranded - ended
+            self._forwarders = {
+                name: tuple(peer for peer in peers if peer not in ended)
+                for name, peers in reply.forwarders.items()
+            }
+
+    async def _report_sources(self) -> None:
+        """Wait until the root leader knows the connections to another gateway's Samba."""
+        if self._epoch() is None:
+            await self._polled.confirm(since=trio.current_time())
 
     async def _follow_paths(self) -> None:
         paths, entrances = self._paths, self._adapter.entrances
@@ -328,7 +345,7 @@ class SmbService:
     def _renew_fence(self) -> None:
         if (epoch := self._epoch()) is not None and epoch == self._samba_epoch:
             if epoch:
-                self._adapter.fence.open_until(self._leased_until, since=self._polled_at)
+                self._adapter.fence.open_until(self._leased_until, since=self._polled.since)
             else:
                 self._adapter.fence.open_until(math.inf)
 

@@ -59,7 +59,8 @@ class SmbCommands:
     ) -> None:
         self._gateways = gateways
         self._forwarded: dict[str, tuple[tuple[str, int], ...]] = {}
-        """The last `Poll.forwarded` of each gateway."""
+        """The last `Poll.forwarded` of each gateway, as known in the Raft term `_term`."""
+        self._term = -1
         self._in_maintenance = in_maintenance
         self._replica = replica
         self._stored = Stored(SMB, replica, vault)
@@ -100,8 +101,11 @@ class SmbCommands:
             recorded=None if first else server.gateway,
             able=table.shares == whole.shares,
         )
+        if leader.term != self._term:
+            self._term, self._forwarded = leader.term, {}
         self._forwarded[name] = request.forwarded
         if leased:
+            self._forwarded = request.forwarders | self._forwarded
             server = await self._record(
                 smb.Server(gateway=name, host=request.host, port=request.port)
             )
@@ -114,6 +118,7 @@ class SmbCommands:
             server=server,
             index=index,
             stranded=self._stranded() if leased else (),
+            forwarders={n: peers for n, peers in self._forwarded.items() if peers and leased},
         )
 
     def _stranded(self) -> tuple[tuple[str, int], ...]:

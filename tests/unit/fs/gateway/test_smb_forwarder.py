@@ -23,7 +23,7 @@ async def forwarded(mandate):
         port = unused.getsockname()[1]
     (samba,) = await trio.open_tcp_listeners(0, host=HOST)
     async with samba, trio.open_nursery() as tasks:
-        forwarder = Forwarder(tasks, port)
+        forwarder = Forwarder(tasks, port, trio.lowlevel.checkpoint)
         forwarder.send_to(Server(gateway="other", host=HOST, port=samba.socket.getsockname()[1]))
         forwarder.resume(HOST, mandate)
         forwarder.listen_at([""])
