@@ -113,3 +113,14 @@ def test_a_scheduled_backup_survives_missing_fragments():
 )
 def test_a_failback_does_not_trust_a_reverted_site(scene):
     run(scene)
+
+
+@pytest.mark.parametrize(
+    "scene", ["overruled_withdrawals", "overruled_after_review", "overruled_during_review"]
+)
+def test_a_primary_suspends_what_an_overruled_site_has_withdrawn(scene):
+    run(scene)
+
+
+def test_other_changes_of_roles_suspend_nothing():
+    run("nothing_overruled")

@@ -158,6 +158,11 @@ class SiteSettings(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """
 
     records: tuple[tuple[bytes, bytes], ...]
+    changed: tuple[str, ...] | None = None
+    """The entries of the access tables that the site has changed since its forced promotion.
+
+    It is None if no such promotion waits for a failback, and from an earlier release.
+    """
 
 
 class Introduce(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

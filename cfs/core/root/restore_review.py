@@ -7,6 +7,9 @@ A recovery that cannot read the credentials leaves a running job, and the leader
 
 From level 13, every return to older metadata also leaves such a job for the bucket policies, and so
 do a forced failover and the restore of a cluster.
+
+From level 15, a review also suspends the credentials that an overruled site is known to have
+withdrawn. They stay in their tables, but admit no client until the review ends.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from typing import Any
 import msgspec
 
 from cfs.core import levels
-from cfs.core.kv import Writer
+from cfs.core.kv import Reader, Writer
 from cfs.core.root import jobs, records
 from cfs.core.root.records import JobRecord, JobState
 
@@ -37,31 +40,52 @@ class Review(msgspec.Struct, frozen=True, kw_only=True):
     names: tuple[str, ...]
     count: int
     """The number of credentials, which is larger than that of `names` if those did not fit."""
+    suspended: int = 0
+    """How many of the credentials, from the first, admit no client. It is stored only if not 0."""
 
     @classmethod
-    def of(cls, reason: str, names: Sequence[str]) -> Review:
-        """Return the review of some credentials."""
+    def of(cls, reason: str, names: Sequence[str], suspended: Sequence[str] = ()) -> Review:
+        """Return the review of some credentials, and of those that it suspends."""
+        first = dict.fromkeys(suspended)
+        names = [*first, *(name for name in names if name not in first)]
         fitting, size = [], 0
         for name in names:
             size += len(msgspec.msgpack.encode(name))
             if size > NAMES_BYTES_MAX:
                 break
             fitting.append(name)
-        return cls(reason=reason, names=tuple(fitting), count=len(names))
+        return cls(reason=reason, names=tuple(fitting), count=len(names), suspended=len(first))
 
     @property
     def spec(self) -> dict[str, Any]:
         """The review as it is stored."""
-        return msgspec.structs.asdict(self)
+        spec = msgspec.structs.asdict(self)
+        if not self.suspended:
+            del spec["suspended"]
+        return spec
+
+    def suspends(self, name: str) -> bool:
+        """Return whether a credential is suspended. All are, if the suspended ones did not fit."""
+        return self.suspended > len(self.names) or name in self.names[: self.suspended]
 
     def lines(self) -> list[str]:
         """Describe the review for an administrator."""
         more = [f"and {self.count - len(self.names)} more"] * (self.count > len(self.names))
+        marked = (f"{name} (suspended)" for name in self.names[: self.suspended])
         return [
             f"these credentials may have been withdrawn, because {self.reason}:",
-            *(f"  {name}" for name in (*self.names, *more)),
+            *(f"  {name}" for name in (*marked, *self.names[self.suspended :], *more)),
             f"withdraw again those that must not be valid, then run {COMMAND} --done",
         ]
+
+
+def suspending(kv: Reader) -> list[Review]:
+    """Return the unfinished reviews that suspend credentials."""
+    return [
+        msgspec.convert(job.spec, Review)
+        for job in jobs.read_jobs(kv)
+        if job.kind == KIND and job.spec.get("suspended") and not jobs.is_over(job)
+    ]
 
 
 def request(kv: Writer, reason: str, now_ms: int) -> None:

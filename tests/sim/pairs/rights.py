@@ -43,13 +43,18 @@ async def withdraw(rig: Rig) -> bool:
     await site.command("revoke", name=user, role="client")
     (token,) = (t for t in (await site.command("api_token_list"))["tokens"] if t["name"] == user)
     await site.command("api_token_revoke", token_id=token["token_id"])
+    await withdraw_replicated(site, user)
+    await sessions.revoke(rig)
+    rig.withdrawn.append(user)
+    return True
+
+
+async def withdraw_replicated(site: Site, user: str) -> None:
+    """Withdraw the rights that both sites share."""
     await site.command("s3_key_remove", access=user)
     await _share(site, user, allow=[OTHERS], read_only=True)
     await site.command("smb_user_remove", name=user)
     await site.command("oidc_rule_remove", name=user)
-    await sessions.revoke(rig)
-    rig.withdrawn.append(user)
-    return True
 
 
 async def withdraw_after_backup(rig: Rig) -> bool:
@@ -92,19 +97,19 @@ def valid_rights(site: Site, user: str) -> list[str]:
         *(
             "the export"
             for export in EXPORTS.read(vault, state).exports
-            if export.network == _network(user) and not export.read_only
+            if export.network == network_of(user) and not export.read_only
         ),
     ]
 
 
 async def _share(site: Site, user: str, *, allow: list[str], read_only: bool) -> None:
     await site.command("smb_share_add", name=user, path="/", allow=allow)
-    await site.command("nfs_export_add", path="/", networks=[_network(user)], read_only=read_only)
+    await site.command("nfs_export_add", path="/", networks=[network_of(user)], read_only=read_only)
 
 
 def _number(user: str) -> int:
     return 1_000_000 + zlib.crc32(user.encode()) % 1_000_000_000
 
 
-def _network(user: str) -> str:
+def network_of(user: str) -> str:
     return f"192.0.2.{int(user.removeprefix('user')) % 256}/32"

@@ -10,7 +10,7 @@ import trio
 
 from tests.sim.engine import simulate
 from tests.sim.pairs.rig import MIRRORED, Rig
-from tests.sim.recoveries import corners, refusals, reverts, scenes
+from tests.sim.recoveries import corners, overruled, refusals, reverts, scenes
 from tests.sim.run import tracing
 
 SCENES = {
@@ -33,6 +33,10 @@ SCENES = {
         reverts.reused_key,
         reverts.former_role,
         reverts.overruled_failover,
+        overruled.overruled_withdrawals,
+        overruled.overruled_after_review,
+        overruled.overruled_during_review,
+        overruled.nothing_overruled,
     )
 }
 RUN_S = 1800.0

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
 import trio
 
 from cfs.core import levels
-from cfs.core.errors import Malformed, Refused
+from cfs.core.errors import Malformed, Refused, Unavailable
 from cfs.core.root.jobs import read_jobs
 from cfs.core.root.records import JobState
 from cfs.core.root.restore_review import COMMAND, KIND, POLICIES, Review
@@ -27,10 +28,11 @@ class Reviews:
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self._jobs = runtime.jobs
+        self._requiring = trio.Lock()
         kind = JobKind(
             name=KIND,
             run=self._run,
-            key=lambda _spec: KIND,
+            key=lambda spec: "" if spec.get("suspended") else KIND,  # see `_replace`
             check=check_spec,
             check_control=check_control,
             unit="entries",
@@ -48,14 +50,39 @@ class Reviews:
         if has_level and not self._jobs.active(POLICIES):
             await self._jobs.start(POLICIES, Review.of(reason, ()).spec, started_by="restore")
 
-    async def require_once(self, review: Review) -> None:
-        """Start the reviews of credentials and policies, unless they have run for this reason."""
-        jobs = read_jobs(self._runtime.replica.state)
-        begun = {job.kind for job in jobs if job.spec.get("reason") == review.reason}
-        if KIND not in begun:
-            await self.begin(review)
-        if POLICIES not in begun:
-            await self.suspend_policies(review.reason)
+    async def require_once(self, reason: str, names: Sequence[str], suspend: Sequence[str]) -> None:
+        """Start the reviews of credentials and policies, unless they have run for this reason.
+
+        They start again for a credential in `suspend` that none of them has suspended.
+        """
+        async with self._requiring:
+            replica = self._runtime.replica
+            if replica.require().level < levels.SUSPENDED_RIGHTS:
+                names, suspend = list(dict.fromkeys((*suspend, *names))), ()
+            jobs = [job for job in read_jobs(replica.state) if job.spec.get("reason") == reason]
+            earlier = [msgspec.convert(job.spec, Review) for job in jobs if job.kind == KIND]
+            new = [name for name in suspend if not any(one.suspends(name) for one in earlier)]
+            if new or not jobs:  # first, because a job of either kind says that this is done
+                await self.suspend_policies(reason)
+            if new:
+                await self._replace(reason, names, new)
+            elif not earlier:
+                await self.begin(Review.of(reason, names))
+
+    async def _replace(self, reason: str, names: Sequence[str], suspend: Sequence[str]) -> None:
+        """Start a review that takes over the credentials of the unfinished ones, and end those."""
+        jobs, old = self._jobs.active(KIND), self._open()
+        if len(old) < len(jobs):
+            raise Unavailable("the rights that need a review are still being listed")
+        review = Review.of(
+            reason,
+            list(dict.fromkeys((*names, *(name for one in old for name in one.names)))),
+            [*suspend, *(name for one in old for name in one.names[: one.suspended])],
+        )
+        await self._jobs.start(KIND, review.spec, started_by="restore")
+        for job in jobs:
+            if job.spec["count"] == len(job.spec["names"]):  # otherwise it covers unnamed ones
+                await self._jobs.control(job.number, state=JobState.CANCELLED)
 
     async def end(self, reason: str, kind: str = KIND) -> None:
         """End the review with this reason, if any, because the withdrawals are known now."""
@@ -89,6 +116,12 @@ def examples(review: Review) -> str:
 
 
 def _problem(review: Review) -> Problem:
+    if review.suspended:
+        return Problem(
+            kinds.RESTORE_UNREVIEWED,
+            "credentials that the other site has withdrawn or changed are suspended, and others "
+            f"may have been withdrawn ({examples(review)}): check them with {COMMAND}",
+        )
     return Problem(
         kinds.RESTORE_UNREVIEWED,
         "a recovery brought back credentials that may have been withdrawn since its copy "

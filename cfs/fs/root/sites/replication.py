@@ -83,13 +83,13 @@ class SiteReplication:
             replica=replica, follower=self.follower, announce=replica.note,
             status=lambda: administer(SiteStatus()),
         )  # fmt: skip
+        settings = SettingsMerge(replica=replica, vault=vault, reviews=reviews)
         self.source = Source(
             replica=replica, shards=all_shards, snapshots=snapshots, enrol=enrol,
             can_call=links.known, connect=connect, site_state=site_state, add_shards=growth.start,
-            take_keys=self.follower.take_volume_keys,
+            take_keys=self.follower.take_volume_keys, review=settings.review_overruled,
         )  # fmt: skip
         conflicts = Conflicts(replica=replica, resolve=runtime.paths.resolve, client=client)
-        settings = SettingsMerge(replica=replica, vault=vault, reviews=reviews)
         failover = Failover(
             replica=replica, follower=self.follower, connect=connect, site_state=site_state,
             forget=lambda: links.forget(replica), administer=administer, conflicts=conflicts,

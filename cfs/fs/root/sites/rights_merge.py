@@ -8,7 +8,7 @@ restricts some clients of a wider one.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from hashlib import blake2b
 from ipaddress import ip_network
 from typing import Any
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api import smb
-from cfs.core.api.gateways import Export
+from cfs.core.api.gateways import Export, Exports
 from cfs.fs.root.access import rights
 from cfs.fs.root.runtime.tables import StoredTable
 from cfs.fs.root.sites.set_aside import SETTING, UnmergedChange
@@ -90,15 +90,33 @@ def list_differences(table: StoredTable[Any], theirs: Any, ours: Any) -> Iterato
                 yield unmerged(name, f"the old primary {fact}", kind.command)
 
 
+def exports_in_doubt(changed: Container[str], theirs: Exports, ours: Exports) -> list[str]:
+    """Name our exports that may admit the clients of one that the other site has `changed`.
+
+    These include the wider exports of the same directory, which apply in the absence of that one.
+    """
+    name_of = rights.NFS_EXPORTS.name_of
+    doubts = [e for e in ours.exports if name_of(e) in changed and e not in theirs.exports]
+    doubts += (
+        e
+        for e in theirs.exports
+        if name_of(e) in changed and e not in ours.exports and _restricts(e, ours.exports)
+    )
+    return [name_of(e) for e in ours.exports if any(_covers(e, doubt) for doubt in doubts)]
+
+
+def _covers(wide: Export, narrow: Export) -> bool:
+    """Return whether an export is of the same directory as another, and has all its clients."""
+    network, clients = ip_network(wide.network), ip_network(narrow.network)
+    is_same = (wide.path, wide.volume) == (narrow.path, narrow.volume)
+    return is_same and clients[0] in network and clients[-1] in network
+
+
 def _restricts(new: object, entries: Iterable[Any]) -> bool:
     """Return whether an entry is an export that grants no more than the one that it overrides."""
     if not isinstance(new, Export):
         return False
-    clients = ip_network(new.network)
-    same = (
-        (ip_network(e.network), e) for e in entries if (e.path, e.volume) == (new.path, new.volume)
-    )
-    wider = {net.prefixlen: e for net, e in same if clients[0] in net and clients[-1] in net}
+    wider = {ip_network(e.network).prefixlen: e for e in entries if _covers(e, new)}
     if not wider:
         return False
     old: Export = wider[max(wider)]

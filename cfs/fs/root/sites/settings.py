@@ -10,7 +10,8 @@ snapshots and the trash are only listed. `users_merge` handles S3 users and chan
 `rights_merge` NFS, SMB and OIDC, and `limit_merge` the quotas and schedules.
 
 An old primary that has gone back differs from the baseline where it is merely outdated, so its
-settings are only compared (`SettingsMerge.compare`).
+settings are only compared (`SettingsMerge.compare`). If it was promoted after going back, its own
+baseline shows what it has changed since, and the primary suspends that until a review.
 """
 
 from __future__ import annotations
@@ -169,23 +170,39 @@ class SettingsMerge:
         listed += list_records(_baseline(0, ours, shared), records, shared, with_volumes=False)
         return Outcome(ours, [f"the S3 key {key} stays revoked" for key in sorted(revoked)], listed)
 
-    async def review_differences(self, link: Link, remote: Site, *, term: int) -> None:
+    async def review_overruled(self, link: Link, remote: Site, site: sites.SiteRecord) -> None:
+        """Do `review_differences` on meeting a site that is or was writable beside this one."""
+        # An older release has left no baseline of a forced failover, but only the snapshot.
+        await self.review_differences(link, remote, term=site.term, is_forced=bool(site.common))
+
+    async def review_differences(
+        self, link: Link, remote: Site, *, term: int, is_forced: bool = False
+    ) -> None:
         """Ask for a review of the rights that `compare` would give back to the other site.
 
-        A forced failover to this site has asked for one already. Without that, the other site was
-        writable unknown to this one, as when it was reverted and then promoted with a lower term.
+        A forced failover to this site has asked for one already, unless the other site has had one
+        too. Otherwise that site was writable unknown to this one, as when it was reverted and then
+        promoted with a lower term. The review suspends what it has changed since that promotion.
         """
-        if self._load(term) is not None:
+        changed = None
+        if remote.safe_failback:
+            changed = (await link.call(SITE_SETTINGS, GetSettings())).changed
+        if changed is None and (is_forced or self._load(term) is not None):
             return
         access, tables, _ = await _fetch(link, remote)
         tables |= {s3.ACCESS: access, OIDC: access.oidc}
+        state, touched = self._replica.state, set(changed or ())
         names: list[str] = []
         for kind in (kind for kind in rights.ALL if kind.table in tables):
             there = kind.entries(tables[kind.table])
-            here = kind.entries(kind.table.read(self._vault, self._replica.state))
+            here = kind.entries(kind.table.read(self._vault, state))
             names += (name for name, entry in here.items() if there.get(name) != entry)
+        suspend = [name for name in names if name in touched]
+        if EXPORTS in tables:
+            exports = EXPORTS.read(self._vault, state)
+            suspend += rights_merge.exports_in_doubt(touched, tables[EXPORTS], exports)
         reason = f"{remote.name} accepted changes that were not replicated (term {term})"
-        await self._reviews.require_once(Review.of(reason, names))
+        await self._reviews.require_once(reason, names, suspend)
 
     async def differing_keys(self, link: Link) -> list[int]:
         """Return the versions under which the sites have different volume keys."""
@@ -196,15 +213,36 @@ class SettingsMerge:
     async def _export(
         self, _context: Context, _request: GetSettings, _payload: Any
     ) -> SiteSettings:
-        return SiteSettings(records=sites.shared(await self._replica.read()))
+        state = await self._replica.read()
+        return SiteSettings(records=sites.shared(state), changed=self._changed(state))
+
+    def _changed(self, state: Reader) -> tuple[str, ...] | None:
+        """Return `SiteSettings.changed`. An overruled site no longer has its baseline's term."""
+        site = sites.read_site(state)
+        base = self._last_baseline() if site is not None and site.common else None
+        if base is None:
+            return None
+        if base.rights is None:
+            return ()
+        digest = rights_merge.digest
+        before = base.rights | {rights.S3_BUCKETS.name_of(b): digest(b) for b in base.buckets}
+        now = {
+            name: digest(entry)
+            for kind in rights.ALL
+            for name, entry in kind.entries(kind.table.read(self._vault, state)).items()
+        }
+        return tuple(sorted({name for name, _ in before.items() ^ now.items()}))
 
     def _load(self, term: int) -> Baseline | None:
+        baseline = self._last_baseline()
+        return baseline if baseline is not None and baseline.term == term else None
+
+    def _last_baseline(self) -> Baseline | None:
         try:
             packed = self._vault.unwrap_named(self._replica.state, SECRET)
         except NotFound:
             return None
-        baseline = msgspec.msgpack.decode(packed, type=Baseline)
-        return baseline if baseline.term == term else None
+        return msgspec.msgpack.decode(packed, type=Baseline)
 
     async def _store(self, term: int, access: Access, records: Records, tables: Tables) -> None:
         baseline = _baseline(term, access, records)

@@ -62,12 +62,13 @@ class Source:
         site_state: SiteState,
         add_shards: Callable[[int], Awaitable[None]] | None = None,
         take_keys: Callable[[Link], Awaitable[object]] | None = None,
+        review: Callable[[Link, site.Site, SiteRecord], Awaitable[None]] | None = None,
     ) -> None:
         """Build the dispatch table of the RPCs that the remote replication site calls.
 
         `enrol` enrols this site with the other one by its invitation, and `can_call` returns
-        whether that has been done. `add_shards` is `ShardGrowth.start`, and `take_keys` is
-        `Follower.take_volume_keys`.
+        whether that has been done. `add_shards` is `ShardGrowth.start`, `take_keys` is
+        `Follower.take_volume_keys`, and `review` is `SettingsMerge.review_overruled`.
         """
         self.worker = Worker("peer-watch", has_problem=True)
         self._replica = replica
@@ -76,6 +77,7 @@ class Source:
         self._enrol = enrol
         self._add_shards = add_shards
         self._take_keys = take_keys
+        self._review = review
         self._can_call = can_call
         self._connect = connect
         self._site_state = site_state
@@ -343,6 +345,7 @@ class Source:
         )
 
     async def _compare(self, link: Link, current: SiteRecord) -> None:
+        seen = ""  # the other site's role at the last poll
         while self._shards_open and self._is_primary(current.term):
             before = self._site_state.record
             remote: site.Site = await link.call(SITE_STATE, site.GetSite(), timeout_s=WATCH_S)
@@ -359,6 +362,13 @@ class Source:
             if remote.role == SiteRole.WRITES and remote.term > current.term:
                 await self._stop(current.term, remote)
                 return
+            # A new secondary without a record also reports WRITES, but not `safe_failback`.
+            is_rival = remote.role != SiteRole.FOLLOWS and remote.safe_failback
+            if is_rival and remote.role != seen and self._review is not None:
+                await self._replica.read()  # the roles may have changed during the call
+                if (record := self._site_state.record) and self._is_primary(current.term):
+                    await self._review(link, remote, record)
+            seen = remote.role
             if remote.role == SiteRole.FOLLOWS and self._add_shards is not None:
                 # A former primary may have added shards that it never replicated.
                 with suppress(Refused):  # the secondary reports the difference
