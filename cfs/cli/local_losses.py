@@ -77,6 +77,13 @@ def _lines(report: Report) -> Iterator[str]:
         yield f"{name} lost {file['lost']} {file['age_s'] // 60} min ago: {file['remedy']}"
     if report["has_more"]:
         yield "there are more: the mount's log lists them all"
+    if report["saved_in"]:
+        yield (
+            f"lost files and data are saved in {report['saved_in']}: "
+            "as its owner, extract the archives into a private directory"
+        )
+    if report["save_failure"]:
+        yield f"some lost files could not be saved: {report['save_failure']}"
 
 
 def _report(top: str, losses: MountLosses) -> Report:
@@ -112,7 +119,14 @@ def _report(top: str, losses: MountLosses) -> Report:
                 "remedy": file.remedy or check,
             }
         )
-    return {"path": top, "files": files, "stopped_programs": programs, "has_more": losses.has_more}
+    return {
+        "path": top,
+        "files": files,
+        "stopped_programs": programs,
+        "has_more": losses.has_more,
+        "saved_in": os.fsdecode(losses.saved_in) or None,
+        "save_failure": losses.save_failure or None,
+    }
 
 
 def _processes(session: int) -> list[dict[str, Any]]:

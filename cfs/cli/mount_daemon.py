@@ -29,6 +29,7 @@ from cfs.fs.gateway.fuse.kernel import mount as kernel_mount
 from cfs.fs.gateway.fuse.kernel.handover import HandoverSocket, InheritedMount, take
 from cfs.fs.gateway.fuse.kernel.metering import Meter
 from cfs.fs.gateway.fuse.kernel.revival import KeeperLink, run_restarting
+from cfs.fs.gateway.fuse.lost_found import LostFound
 from cfs.fs.gateway.fuse.mount_table import mount_at, resolved
 from cfs.fs.gateway.fuse.seal import seal
 from cfs.fs.gateway.unstored import PROBE_S, UnstoredServer
@@ -96,6 +97,7 @@ def serve(
             root = await _root_of(files, view.subdir) if view.subdir else files.client.root
         options = _options(view, startup, _source(node, files), root, reader=reader)
         files.client.access_times.enabled = not (options.read_only or options.noatime)
+        tasks.start_soon(files.client.ownership.salvage.run, LostFound(directory, root).save)
         desk = UnstoredServer(
             directory, files.client, root, probe=functools.partial(_probe, node),
             give_up=nursery.cancel_scope.cancel,

@@ -5,6 +5,7 @@ import fcntl
 import json
 import os
 import random
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -14,8 +15,6 @@ import pytest
 
 from tests.system.cluster import cfs, cfs_json, run, until
 from tests.system.uplink import DOWN, UP, Uplink
-
-pytestmark = pytest.mark.acceptance
 
 GROUPS = 8
 OPTIONS = ("--meta", 1, "--storage", 3, "--shards", 2, "--profile", "2+1")
@@ -67,6 +66,7 @@ def contents(directory):
     return {path.name: path.read_bytes() for path in directory.iterdir()}
 
 
+@pytest.mark.acceptance
 def test_programs_survive_ten_minutes_offline(cluster, laptop, tmp_path):
     (mount, link), rng, admin = laptop, random.Random(1), ("--dir", cluster.state / "admin")
     sizes = [2000] * 99 + [300_000]
@@ -124,6 +124,7 @@ def test_programs_survive_ten_minutes_offline(cluster, laptop, tmp_path):
     assert not [problem for problem in cluster.status()["problems"] if "laptop" in problem]
 
 
+@pytest.mark.acceptance
 def test_a_slow_link_carries_each_byte_about_once(cluster, laptop):
     (mount, link), rng = laptop, random.Random(2)
     written, read = rng.randbytes(6 << 20), rng.randbytes(4 << 20)
@@ -146,6 +147,7 @@ def test_a_slow_link_carries_each_byte_about_once(cluster, laptop):
     assert (cluster.mount / "written").read_bytes() == written
 
 
+@pytest.mark.acceptance
 def test_an_administrator_ends_only_a_silent_session(cluster, laptop):
     (mount, link), admin = laptop, ("--dir", cluster.state / "admin")
     with (mount / "held").open("w") as held, reconnected(link):
@@ -165,3 +167,53 @@ def test_an_administrator_ends_only_a_silent_session(cluster, laptop):
             os.fsync(held.fileno())
     refused = cfs("admin", "sessions", "--end", row["session"], *admin, check=False)
     assert "is not silent" in refused.stderr
+
+
+def tree(top):
+    """Return the type, mode, owner and contents of everything below a directory."""
+
+    def describe(path):
+        status = path.lstat()
+        contents = path.readlink() if path.is_symlink() else path.is_file() and path.read_bytes()
+        return status.st_mode, status.st_uid, contents
+
+    return {path.relative_to(top): describe(path) for path in top.rglob("*")}
+
+
+def test_a_tree_that_was_moved_in_behind_a_conflict_is_saved(cluster, laptop, tmp_path):
+    (mount, link), admin = laptop, ("--dir", cluster.state / "admin")
+    source, extracted = tmp_path / "thesis", tmp_path / "extracted"
+    archives = cluster.state / "client-laptop/lost+found"
+    earlier = set(archives.glob("*"))
+    (source / "empty").mkdir(parents=True, mode=0o750)
+    for name, size in {"large": 300_000, "small": 9, "none": 0, "\udcff\n": 1}.items():
+        (source / name).write_bytes(random.Random(size).randbytes(size))
+    os.chown(source / "small", 1234, 1234)
+    (source / "link").symlink_to("/etc")
+    expected = tree(source)
+    cfs("admin", "set", "lock_grace_s", 0, *admin)
+    (here := mount / "home/ann").mkdir(parents=True)
+    shutil.copytree(source, here / "draft", symlinks=True)
+    shutil.rmtree(here / "draft")
+    cfs("sync", here)
+    assert set(archives.glob("*")) == earlier
+    (here / "leased").mkdir()
+    with reconnected(link):
+        link.connected.clear()
+        run("setsid", "-w", "sh", "-ec", f"mkdir {here}/rival; mv {source} {here}", timeout=30)
+        assert not source.exists()
+        run("mkdir", cluster.mount / "home/ann/rival", timeout=120)
+    assert cfs("sync", here, check=False).returncode
+    assert not (here / "thesis").exists()
+
+    def saved():
+        shutil.rmtree(extracted, ignore_errors=True)
+        extracted.mkdir()
+        for archive in sorted(set(archives.glob("*.tar")) - earlier):
+            assert archive.stat().st_mode & 0o777 == 0o600
+            run("tar", "--backup=numbered", "-xf", archive, "-C", extracted)
+        return tree(extracted / "home/ann/thesis")
+
+    until(lambda: saved() == expected, seconds=30, what=lambda: tree(extracted).keys())
+    assert f"are saved in {archives}" in cfs("explain", here, *admin, check=False).stdout
+    cfs("admin", "set", "lock_grace_s", 45, *admin)

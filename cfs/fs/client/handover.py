@@ -128,6 +128,7 @@ class Handover:
                         "timed out waiting for the cluster to complete in-flight operations"
                     )
                 await trio.sleep(POLL_S)
+            await client.ownership.salvage.flush()
         except CfsError:
             self.keep_on()
             raise

@@ -1145,6 +1145,7 @@ class Names:
         """Drop the dirty data of a file that lost its last link, or keep it alive if it is open."""
         file = self.client.inodes.file(attr.ino)
         if attr.nlink == 0 and file is not None:
+            file.inode.last_attr = attr  # its data is not wanted, even if it is discarded later
             self.client.unlinked.removed(file)
             await self._pin_if_open(attr.ino)  # the entry may have referred to another file before
 

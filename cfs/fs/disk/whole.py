@@ -9,9 +9,10 @@ import errno
 import os
 import shutil
 import threading
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Protocol
+from typing import BinaryIO, Protocol
 
 
 def write_whole(path: Path, data: bytes, *, mode: int) -> None:
@@ -19,14 +20,26 @@ def write_whole(path: Path, data: bytes, *, mode: int) -> None:
 
     Concurrent writers, such as two admin commands, are safe: the last one wins.
     """
+    with replacing(path, mode=mode) as file:
+        file.write(data)
+
+
+@contextmanager
+def replacing(path: Path, *, mode: int) -> Iterator[BinaryIO]:
+    """Write a file in pieces, which replaces `path` as in `write_whole` unless the block fails."""
     temporary = path.with_name(f"{path.name}.{threading.get_native_id()}.new")
     temporary.unlink(missing_ok=True)  # the directory's owner may have put a link there for root
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-    with os.fdopen(descriptor, "wb") as file:
-        os.fchmod(descriptor, mode)
-        file.write(data)
-        file.flush()
-        os.fsync(descriptor)
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            os.fchmod(descriptor, mode)
+            yield file
+            file.flush()
+            os.fsync(descriptor)
+    except OSError:
+        with suppress(OSError):
+            temporary.unlink()
+        raise
     temporary.replace(path)
     sync_directory(path.parent)
 

@@ -10,6 +10,7 @@ stream     uploads a large file while it is being written
 journal    one round trip per fsync for frequently synced files
 unlinked   dirty data of files that have lost their last link
 losses     enters lost changes into the ledger, and sums them up
+salvage    collects lost files, which a mount saves on its local disk
 buffer     the limit on dirty data across all files
 space      checks the cluster's free space before data is buffered
 volume_space  checks the limit of stored bytes of a volume before data is buffered

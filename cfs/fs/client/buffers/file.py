@@ -288,7 +288,7 @@ class File:
 
     def take_write(self, attr: Attr) -> None:
         """Record a file's new WRITE lease, once any data that may not be stored is discarded."""
-        self.has_first_lease = False
+        self.has_first_lease, self.inode.last_attr = False, None
         self.protection, self.set_ids = attr.protection, _set_ids(attr)
         self.storage_class = attr.storage_class
         self.volume = attr.volume

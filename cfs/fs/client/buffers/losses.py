@@ -80,11 +80,21 @@ class Losses:
     def show(self, ino: int, *, of_locks: bool = False) -> None:
         """Make `cfs status` show a loss of changes, or of locks."""
         loss = self.recent[ino] = self.recent.pop(ino, Loss(()))
-        route = () if self.route_to is None else self.route_to(ino)
-        loss.route, loss.at = route or loss.route, trio.current_time()
+        loss.route, loss.at = self.route(ino) or loss.route, trio.current_time()
         loss.changes, loss.locks = loss.changes or not of_locks, loss.locks or of_locks
         if len(self.recent) > RECENT_MAX:
             del self.recent[next(iter(self.recent))]
+
+    def route(self, ino: int) -> Route:
+        """Return the last known steps to an inode."""
+        inode = self._inodes.get(ino)
+        route = () if self.route_to is None else self.route_to(ino)
+        return route or (() if inode is None else inode.last_route)
+
+    def keep_route(self, ino: int) -> None:
+        """Remember the route of an inode that the kernel forgets, if it can still lose changes."""
+        if (inode := self._inodes.get(ino)) is not None:
+            inode.last_route = self.route(ino) if inode.has_unstored else ()
 
     def summary(self) -> LossReport | None:
         """Return the totals for `cfs status`, or None if nothing was lost recently."""

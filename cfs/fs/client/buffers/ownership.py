@@ -26,6 +26,7 @@ from cfs.fs.client.buffers.buffer import Buffer
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.legacy_own_changes import LegacyOwnChanges
 from cfs.fs.client.buffers.losses import Losses
+from cfs.fs.client.buffers.salvage import Salvage
 from cfs.fs.client.buffers.split_append import SplitAppends
 from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.inodes.inode import Inode, Inodes
@@ -83,6 +84,7 @@ class Ownership:
         """A superset of the files with a WRITE lease."""
         self.recovery_log = recovery_log
         self.losses = Losses(ledger, inodes)
+        self.salvage = Salvage(self.losses)
         self.unclean: dict[File, None] = {}
         """Files that may have uncommitted data."""
         self.closed: dict[File, float] = {}
@@ -133,6 +135,7 @@ class Ownership:
 
     def discard(self, file: File) -> None:
         """Discard a file's dirty data after it has been declared lost."""
+        self.salvage.discarding(file)
         self._buffer.add(file.discard())
         self.mark_clean(file)
 

@@ -331,6 +331,7 @@ class Cache:
         inode.entries = {}
         inode.listing = inode.folded = inode.predictor = None
         inode.complete = False
+        inode.last_attr = inode.own_attr if inode.has_unstored else None
         inode.attr = None
         inode.atime_ns = UNREAD_NS
         inode.xattr_names = None

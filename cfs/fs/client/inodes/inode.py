@@ -56,6 +56,8 @@ class Inode:
         "file",
         "folded",
         "ino",
+        "last_attr",
+        "last_route",
         "lease",
         "lease_batch",
         "listing",
@@ -76,11 +78,14 @@ class Inode:
         "xattr_names",
         "xattrs",
     )
+    last_attr: Attr | None
+    last_route: tuple[tuple[int, bytes], ...]
+    """The attributes and the path that were dropped while it `has_unstored`; see `salvage`."""
 
     def __init__(self, ino: int, lease: ClientLease | None = None) -> None:
-        self.ino = ino
-        self.shard = shard_of(Ino(ino))
+        self.ino, self.shard = ino, shard_of(Ino(ino))
         self.attr: Attr | None = None
+        self.last_attr, self.last_route = None, ()
         self.atime_ns = UNREAD_NS
         """Time of the last local read, if later than the atime in the cached attributes."""
         self.lease = lease or ClientLease()
@@ -159,6 +164,17 @@ class Inode:
     def writable(self) -> bool:
         """Whether the WRITE lease is held, and neither recalled nor suspended; ignores expiry."""
         return self.lease.is_writable
+
+    @property
+    def has_unstored(self) -> bool:
+        """Whether the inode has queued operations or uncommitted data."""
+        return self.pending is not None or (self.file is not None and self.file.unclean)
+
+    @property
+    def own_attr(self) -> Attr | None:
+        """The attributes that go with its unstored changes; a rival may have changed them since."""
+        last = self.last_attr
+        return last if last is not None and last.nlink else self.attr or last  # it may be relinked
 
     @property
     def linked(self) -> bool:

@@ -338,6 +338,10 @@ class Delegations:
             if file is not None:
                 self._ownership.settle(file)
 
+    def not_created(self, inode: Inode) -> None:
+        """Salvage an inode whose queued creation has failed."""
+        self._ownership.salvage.not_created(inode)
+
     def lost(self, ino: int, error: FsError, *, expired: bool) -> None:
         """Invalidate an inode after a queued operation failed, and record the error."""
         inode = self._inodes[ino]

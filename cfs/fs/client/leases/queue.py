@@ -43,6 +43,7 @@ from msgspec.structs import replace
 from cfs.core.api.meta import (
     Acquire,
     Attr,
+    Create,
     Release,
     ReserveInos,
     ResumeLeases,
@@ -73,6 +74,10 @@ class QueueListener(Protocol):
 
     def completed(self, inode: Inode, attr: Any) -> None:
         """Cache an inode's attributes after its last queued metadata operation has completed."""
+        ...
+
+    def not_created(self, inode: Inode) -> None:
+        """Note that the queued creation of an inode has failed; `lost` follows."""
         ...
 
     def lost(self, ino: int, error: FsError, *, expired: bool) -> None:
@@ -270,6 +275,8 @@ class Queue:
         )
         if waiting.unleased and waiting.program is not None and isinstance(op, CLAIMS):
             self.programs.fence(waiting.program, Cause(change=waiting.tenure.changes))
+        if isinstance(op, Create):
+            self.listener.not_created(self._inodes[op.ino])
         error = FsError(errno.EIO, f"{type(op).__name__} was lost: {failure}")
         for ino in dict.fromkeys((*waiting.inos, *about)):
             inode = self._inodes[ino]

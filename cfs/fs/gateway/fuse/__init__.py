@@ -12,6 +12,7 @@ invalidate     invalidates the kernel's attribute and page caches
 known_inodes   tracks the inodes and pages that the kernel has cached
 loss_queries   what `cfs status` and `cfs explain` read about a mount's losses
 loss_reports   answers them with paths and programs
+lost_found     saves the files that the cluster has refused as local archives
 mappings       finds the files that may have been changed through a mapping under a lock
 mount_table    parses /proc/self/mountinfo and resolves mount point paths
 control_requests  the requests that `cfs` commands send to a mount

@@ -87,7 +87,7 @@ class Inodes:
         """Let a client know which unlinked files the kernel refers to, and where lost ones are."""
         client.unlinked.referenced, client.ownership.losses.route_to = self.is_cached, self.route_to
         client.ownership.losses.may_be_below = self.may_be_below
-        self.on_forget.append(client.unlinked.forgotten)
+        self.on_forget += client.unlinked.forgotten, client.ownership.losses.keep_route
 
     def __len__(self) -> int:
         return len(self._counts)
@@ -127,7 +127,6 @@ class Inodes:
                 self._counts[ino] = left
             else:
                 self._counts.pop(ino, None)
-                self._names.pop(ino, None)
                 self._kept.pop(ino, None)
                 self.tainted.discard(ino)
                 self.ends.pop(ino, None)
@@ -136,6 +135,7 @@ class Inodes:
                 self.set_here.discard(ino)
                 for callback in self.on_forget:
                     callback(ino)
+                self._names.pop(ino, None)
                 self._owners.pop(ino, None)
                 self.reowned.discard(ino)
                 self.sticky.discard(ino)

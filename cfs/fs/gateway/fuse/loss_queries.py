@@ -40,3 +40,6 @@ class MountLosses(msgspec.Struct, frozen=True, kw_only=True):
     files: tuple[LostFile, ...] = ()
     programs: tuple[StoppedProgram, ...] = ()
     has_more: bool = False
+    saved_in: bytes = b""
+    """The directory in which the daemon has saved lost files, if it has."""
+    save_failure: str = ""

@@ -7,6 +7,7 @@ user learns only the paths that a listing would show, below the directory that w
 from __future__ import annotations
 
 import contextlib
+import os
 from itertools import islice
 
 import msgspec
@@ -35,7 +36,7 @@ async def report_losses(
 ) -> bytes:
     """Return the value of the attribute for an inode, which `is_root` if it is the mount's."""
     client, found = files.client, list[LostFile]()
-    ledger, now = client.ledger, trio.current_time()
+    ledger, salvage, now = client.ledger, client.ownership.salvage, trio.current_time()
 
     async def show(ino: int, loss: Loss) -> None:
         route = max(loss.route, inodes.route_to(ino), key=len)
@@ -82,5 +83,7 @@ async def report_losses(
         files=tuple(found[:FILES_MAX]),
         programs=programs,
         has_more=len(found) > FILES_MAX or len(ledger.stopped) > PROGRAMS_MAX,
+        saved_in=os.fsencode(salvage.saved_in or ""),
+        save_failure=salvage.failure.encode(errors="backslashreplace").decode(),
     )
     return msgspec.msgpack.encode(report)

@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from cfs.fs.disk.whole import RealStateFile, move_directory, write_whole
+from cfs.fs.disk.whole import RealStateFile, move_directory, replacing, write_whole
 
 
 def test_concurrent_writers_do_not_interfere(tmp_path, monkeypatch):
@@ -37,6 +37,18 @@ def test_a_file_gets_its_mode_and_no_link_diverts_it(tmp_path, monkeypatch):
         os.umask(umask)
     assert [(p.name, p.stat().st_mode & 0o777) for p in tmp_path.iterdir()] == [("map", 0o644)]
     assert len(list(Path("/proc/self/fd").iterdir())) <= descriptors
+
+
+def test_a_failed_write_leaves_the_old_file_and_no_other(tmp_path):
+    def fill_the_disk():
+        with replacing(tmp_path / "map", mode=0o600) as file:
+            file.write(b"new")
+            raise OSError("full")
+
+    write_whole(tmp_path / "map", b"old", mode=0o600)
+    with pytest.raises(OSError, match="full"):
+        fill_the_disk()
+    assert [path.read_bytes() for path in tmp_path.iterdir()] == [b"old"]
 
 
 def test_a_move_that_fails_is_not_tried_as_a_copy(tmp_path):

@@ -1,0 +1,88 @@
+"""Saves the files that a mount has lost as tar archives in `lost+found` of its client directory.
+
+An archive keeps owners, modes and symbolic links without the daemon creating or following any. It
+is readable only by the daemon's user, appears when it is complete, and is never changed or deleted.
+
+| Member | Contents |
+|---|---|
+| `PATH` | a whole file, a directory, a symbolic link or a special file |
+| `PATH.at-OFFSET` | one range of a file, whose other bytes are in the cluster or are holes |
+
+A path starts at the mount's root, or with `inode-NUMBER` where the mount no longer knows the names.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+import tarfile
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import BinaryIO
+
+from cfs.fs.client.buffers.dirty import Buffer
+from cfs.fs.client.buffers.salvage import Salvaged
+from cfs.fs.disk.whole import make_directory, replacing
+
+DIRECTORY = "lost+found"
+RESERVE_BYTES = 256 << 20
+"""The free space that archives leave to the logs and to the other nodes on that disk."""
+_TYPES = {
+    stat.S_IFDIR: tarfile.DIRTYPE,
+    stat.S_IFLNK: tarfile.SYMTYPE,
+    stat.S_IFIFO: tarfile.FIFOTYPE,
+    stat.S_IFREG: tarfile.REGTYPE,
+}
+"""Devices and sockets hold no data, and are left out."""
+
+
+class LostFound:
+    """The archives of one mount, whose root is the inode `root`."""
+
+    def __init__(self, client_directory: Path, root: int) -> None:
+        self._directory = client_directory.absolute() / DIRECTORY
+        self._root = root
+
+    def save(self, items: list[Salvaged]) -> Path:
+        """Write an archive durably, and return its path. Raises OSError."""
+        path = self._directory / f"{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ}.tar"
+        make_directory(self._directory)
+        with replacing(path, mode=0o600) as archive:
+            for item in items:
+                for member, data in self._members(item):
+                    self._write(archive, member, data)
+            archive.write(bytes(2 * tarfile.BLOCKSIZE))
+        return path
+
+    def _write(self, archive: BinaryIO, member: tarfile.TarInfo, data: bytes | Buffer) -> None:
+        member.size = len(data)
+        if shutil.disk_usage(self._directory).free < RESERVE_BYTES + member.size:
+            raise OSError(f"{self._directory} would have less than {RESERVE_BYTES >> 20} MiB free")
+        archive.write(member.tobuf())
+        archive.write(data)
+        archive.write(bytes(-member.size % tarfile.BLOCKSIZE))
+
+    def _members(self, item: Salvaged) -> Iterator[tuple[tarfile.TarInfo, bytes | Buffer]]:
+        top = item.route[0][0] if item.route else item.ino
+        names = [os.fsdecode(name) for _, name in item.route]
+        path = "/".join(names if top == self._root else [f"inode-{top}", *names])
+        if item.data is None:
+            if item.attr is not None and stat.S_IFMT(item.attr.mode) in _TYPES:
+                yield _member(path, item), b""
+            return
+        for offset, data in item.data.joined():
+            is_whole = len(data) == item.size and not offset
+            yield _member(path if is_whole else f"{path}.at-{offset}", item), data
+
+
+def _member(path: str, item: Salvaged) -> tarfile.TarInfo:
+    """Describe a member. It has no set-id bits, which the lost write would have cleared."""
+    member = tarfile.TarInfo(path)
+    member.mode = 0o600
+    if (attr := item.attr) is not None:
+        member.type, member.linkname = _TYPES[stat.S_IFMT(attr.mode)], os.fsdecode(attr.target)
+        member.mode, member.uid, member.gid = attr.mode & 0o1777, attr.uid, attr.gid
+        member.mtime = attr.mtime_ns // 10**9
+    return member

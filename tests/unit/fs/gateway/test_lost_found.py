@@ -1,0 +1,192 @@
+"""Tests that a mount saves the files that the cluster refuses, and no others."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+import tarfile
+
+import pytest
+import trio
+
+from cfs.core.errors import FsError
+from cfs.fs.client.buffers import salvage
+from cfs.fs.gateway.fuse import lost_found
+from cfs.fs.gateway.fuse.known_inodes import Inodes
+from tests.unit.fs.client.test_returning_queue import clients
+from tests.unit.fs.client.world import run
+
+
+class Mount:
+    """A client with the parts of a mount that name and save its files, and a rival."""
+
+    def __init__(self, world, files, rival, work, directory):
+        self.world, self.files, self.rival, self.work = world, files, rival, work
+        self.directory, self.inodes = directory / lost_found.DIRECTORY, Inodes()
+        self.salvage = files.client.ownership.salvage
+        self.inodes.report_to(files.client)
+        self.note(work, 1, b"work")
+
+    def note(self, ino, parent, name):
+        self.inodes.looked_up(ino)
+        self.inodes.named(ino, parent, name)
+
+    async def write(self, name, pieces):
+        fh, attr = await self.files.create_file(self.work, name, 0o4640, os.O_RDWR, uid=7, gid=8)
+        self.note(attr.ino, self.work, name)
+        for offset, data in pieces.items():
+            await self.files.write(fh, offset, data)
+        await self.files.release(fh)
+        return attr.ino
+
+    async def begin_conflict(self):
+        self.world.cut.add("a")
+        await self.files.mknod(self.work, b"taken", stat.S_IFSOCK | 0o600)
+
+    async def end_conflict(self):
+        await self.rival.mkdir(self.work, b"taken", 0o755)
+        await self.rival.sync()
+        await self.come_back()
+
+    async def come_back(self):
+        self.world.lead(2)
+        self.world.cut.clear()
+        with pytest.raises(FsError):
+            await self.files.sync()
+
+    async def members(self):
+        await self.salvage.flush()
+        found = []
+        for path in sorted(self.directory.glob("*")):
+            with tarfile.open(path) as archive:
+                found += [(m, m.isreg() and archive.extractfile(m).read()) for m in archive]
+        return found
+
+    async def contents(self):
+        return sorted((member.name, data) for member, data in await self.members())
+
+
+def with_mount(directory, scenario):
+    async def whole(world):
+        mount = Mount(world, *await clients(world), directory)
+        await mount.write(b"first write", {0: b"asks for the free space"})
+        await mount.files.sync()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(mount.salvage.run, lost_found.LostFound(directory, 1).save)
+            await trio.lowlevel.checkpoint()
+            await scenario(mount)
+            nursery.cancel_scope.cancel()
+        mount.files.client.ledger.inode_count = 0
+
+    run(whole, seeds=1)
+
+
+@pytest.mark.parametrize("size", [0, 5, 300_000])
+@pytest.mark.parametrize("is_forgotten", [False, True])
+def test_a_file_behind_a_conflict_is_saved_with_its_path_and_owner(tmp_path, size, is_forgotten):
+    data = b"x" * size
+
+    async def scenario(mount):
+        await mount.begin_conflict()
+        ino = await mount.write(b"file", {0: data})
+        if is_forgotten:
+            mount.inodes.forget([(ino, 1), (mount.work, 1)])
+        await mount.end_conflict()
+        ((member, saved),) = await mount.members()
+        assert (member.name, member.uid, member.gid, member.mode) == ("work/file", 7, 8, 0o640)
+        assert saved == data
+        assert mount.salvage.saved_in == mount.directory
+        assert {stat.S_IMODE(p.stat().st_mode) for p in tmp_path.rglob("*")} == {0o700, 0o600}
+
+    with_mount(tmp_path, scenario)
+
+
+def test_holes_take_no_space_and_an_unknown_directory_is_named_by_its_inode(tmp_path):
+    async def scenario(mount):
+        mount.inodes.forget([(mount.work, 1)])
+        await mount.begin_conflict()
+        await mount.write(b"sparse", {0: b"first", 1 << 40: b"last"})
+        await mount.end_conflict()
+        name = f"inode-{mount.work}/sparse"
+        assert await mount.contents() == [
+            (f"{name}.at-0", b"first"),
+            (f"{name}.at-{1 << 40}", b"last"),
+        ]
+
+    with_mount(tmp_path, scenario)
+
+
+def test_data_that_loses_to_a_rival_is_saved(tmp_path):
+    async def scenario(mount):
+        await mount.write(b"log", {0: b"stored"})
+        await mount.files.sync()
+        mount.world.cut.add("a")
+        await mount.write(b"log", {6: b"appended"})
+        await mount.rival.write_file("/work/log", b"other")
+        await mount.rival.sync()
+        await mount.come_back()
+        assert await mount.contents() == [("work/log.at-6", b"appended")]
+
+    with_mount(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("has_conflict", [False, True])
+def test_stored_and_removed_files_are_not_saved(tmp_path, has_conflict):
+    async def scenario(mount):
+        mount.world.cut.add("a")
+        await mount.write(b"stored", {0: b"data"})
+        await mount.files.rename(mount.work, b"stored", mount.work, b"renamed")
+        if has_conflict:
+            await mount.begin_conflict()
+        await mount.write(b"scratch", {0: b"secret"})
+        await mount.files.unlink(mount.work, b"scratch")
+        if has_conflict:
+            await mount.end_conflict()
+        else:
+            mount.world.cut.clear()
+            await mount.files.sync()
+        assert await mount.rival.read_file("/work/renamed") == b"data"
+        assert await mount.contents() == []
+
+    with_mount(tmp_path, scenario)
+
+
+def test_the_last_losses_are_saved_when_the_mount_ends(tmp_path):
+    async def scenario(mount):
+        await mount.begin_conflict()
+        await mount.write(b"file", {0: b"data"})
+        await mount.end_conflict()
+        assert not mount.directory.exists()
+
+    with_mount(tmp_path, scenario)
+    (path,) = tmp_path.glob("*/*.tar")
+    with tarfile.open(path) as archive:
+        assert archive.extractfile("work/file").read() == b"data"
+
+
+def test_a_full_local_disk_is_reported_and_keeps_its_reserve(tmp_path, monkeypatch):
+    monkeypatch.setattr(lost_found, "RESERVE_BYTES", shutil.disk_usage(tmp_path).total)
+
+    async def scenario(mount):
+        await mount.begin_conflict()
+        await mount.write(b"file", {0: b"data"})
+        await mount.end_conflict()
+        assert await mount.contents() == []
+        assert "would have less than" in mount.salvage.failure
+
+    with_mount(tmp_path, scenario)
+
+
+def test_unsaved_files_have_a_limit(tmp_path, monkeypatch):
+    monkeypatch.setattr(salvage, "UNSAVED_BYTES_MAX", 50_000)
+
+    async def scenario(mount):
+        await mount.begin_conflict()
+        for name in b"first", b"second":
+            await mount.write(name, {0: bytes(30_000)})
+        await mount.end_conflict()
+        assert len(await mount.contents()) == 1
+        assert "too slow" in mount.salvage.failure
+
+    with_mount(tmp_path, scenario)
