@@ -50,7 +50,8 @@ def find(path: str | None = None, cluster_id: bytes | None = None) -> list[Repor
     return [
         _report(top, losses)
         for top, losses in sorted(answers.items())
-        if (losses.files or losses.programs) and cluster_id in {None, losses.cluster_id}
+        if (losses.files or losses.programs or losses.saved_in)
+        and cluster_id in {None, losses.cluster_id}
     ]
 
 
@@ -80,7 +81,7 @@ def _lines(report: Report) -> Iterator[str]:
     if report["saved_in"]:
         yield (
             f"lost files and data are saved in {report['saved_in']}: "
-            "as its owner, extract the archives into a private directory"
+            "as its owner, recover them from the archives, and then delete those"
         )
     if report["save_failure"]:
         yield f"some lost files could not be saved: {report['save_failure']}"

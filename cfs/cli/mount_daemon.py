@@ -97,7 +97,7 @@ def serve(
             root = await _root_of(files, view.subdir) if view.subdir else files.client.root
         options = _options(view, startup, _source(node, files), root, reader=reader)
         files.client.access_times.enabled = not (options.read_only or options.noatime)
-        tasks.start_soon(files.client.ownership.salvage.run, LostFound(directory, root).save)
+        tasks.start_soon(files.client.ownership.salvage.run, LostFound(directory, root))
         desk = UnstoredServer(
             directory, files.client, root, probe=functools.partial(_probe, node),
             give_up=nursery.cancel_scope.cancel,

@@ -205,15 +205,11 @@ def test_a_tree_that_was_moved_in_behind_a_conflict_is_saved(cluster, laptop, tm
         run("mkdir", cluster.mount / "home/ann/rival", timeout=120)
     assert cfs("sync", here, check=False).returncode
     assert not (here / "thesis").exists()
-
-    def saved():
-        shutil.rmtree(extracted, ignore_errors=True)
-        extracted.mkdir()
-        for archive in sorted(set(archives.glob("*.tar")) - earlier):
-            assert archive.stat().st_mode & 0o777 == 0o600
-            run("tar", "--backup=numbered", "-xf", archive, "-C", extracted)
-        return tree(extracted / "home/ann/thesis")
-
-    until(lambda: saved() == expected, seconds=30, what=lambda: tree(extracted).keys())
+    extracted.mkdir()
+    for archive in set(archives.glob("*.tar")) - earlier:
+        assert archive.stat().st_mode & 0o777 == 0o600
+        run("tar", "--backup=numbered", "-xf", archive, "-C", extracted)
+    saved = [tree(top) for top in extracted.glob("*/files/home/ann/thesis")]
+    assert {path: entry for one in saved for path, entry in one.items()} == expected
     assert f"are saved in {archives}" in cfs("explain", here, *admin, check=False).stdout
     cfs("admin", "set", "lock_grace_s", 45, *admin)

@@ -22,6 +22,7 @@ from cfs.core.errors import CfsError, DeadlineExceeded, Refused
 from cfs.fs.gateway.fuse import user_table
 from cfs.fs.gateway.fuse.attachment import abort, detach
 from cfs.fs.gateway.fuse.kernel.signals import is_killed
+from cfs.fs.gateway.fuse.loss_queries import saved_in
 from cfs.fs.gateway.fuse.mount_table import KIND, Mount, mount_at, mounts, resolved
 from cfs.fs.gateway.unstored_query import GIVE_UP, REPORT_AT_ONCE, Unstored, query_unstored
 from cfs.fs.gateway.upload_meter import Progress
@@ -109,11 +110,15 @@ def unmount(
     if not serving:
         _check_earlier_exit(mountpoint, client)
     for daemon in serving:
-        if force:
-            _end_by_force(mountpoint, daemon)
-        elif not _wait_until_stored(mountpoint, daemon, STALL_TIMEOUT_S, lazy=lazy):
-            raise DeadlineExceeded(_timeout_message(mountpoint, daemon))
-        _check_exit(mountpoint, daemon)
+        try:
+            if force:
+                _end_by_force(mountpoint, daemon)
+            elif not _wait_until_stored(mountpoint, daemon, STALL_TIMEOUT_S, lazy=lazy):
+                raise DeadlineExceeded(_timeout_message(mountpoint, daemon))
+            _check_exit(mountpoint, daemon)
+        finally:
+            if saved := saved_in(daemon.directory):
+                typer.echo(f"lost files and data are saved in {saved}", err=True)
 
 
 def await_revival(mountpoint: Path, timeout_s: float = REVIVAL_S) -> None:

@@ -396,9 +396,13 @@ class Contents:
 
     async def sync(self) -> None:
         """Make all of this client's changes durable. Raises EIO once after lost changes."""
-        await self.client.writeback.flush_all(self.client.deadline())
-        await self.sync_names()
-        self.client.ledger.check_sync()
+        try:
+            await self.client.writeback.flush_all(self.client.deadline())
+            await self.sync_names()
+            self.client.ledger.check_sync()
+        except FsError:
+            await self.client.ownership.salvage.flush()
+            raise
 
     async def sync_names(self) -> None:
         """Make all namespace and attribute changes durable, without flushing dirty data."""

@@ -259,6 +259,11 @@ class File:
         return self.inode.attr is None or self.inode.attr.nlink > 0
 
     @property
+    def was_named(self) -> bool:
+        """Whether the file had a name when its uncommitted data lost the WRITE lease."""
+        return self.inode.last_attr is not None and self.inode.last_attr.nlink > 0
+
+    @property
     def idle(self) -> bool:
         """Whether the file is closed, has no uncommitted data, and awaits no lease."""
         return not (self.opens or self.unclean or self.acquirers)

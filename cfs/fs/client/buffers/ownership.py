@@ -84,7 +84,7 @@ class Ownership:
         """A superset of the files with a WRITE lease."""
         self.recovery_log = recovery_log
         self.losses = Losses(ledger, inodes)
-        self.salvage = Salvage(self.losses)
+        self.salvage = Salvage(self.losses, inodes)
         self.unclean: dict[File, None] = {}
         """Files that may have uncommitted data."""
         self.closed: dict[File, float] = {}
@@ -135,9 +135,15 @@ class Ownership:
 
     def discard(self, file: File) -> None:
         """Discard a file's dirty data after it has been declared lost."""
-        self.salvage.discarding(file)
+        self.salvage.keep_data(file)
         self._buffer.add(file.discard())
         self.mark_clean(file)
+
+    def check_name(self, file: File, attr: meta.Attr) -> None:
+        """Report and save a file's data as lost if another client has removed it meanwhile."""
+        if file.was_named and not attr.nlink:
+            self.salvage.keep_data(file)
+            self.fail(file, FsError(errno.ENOENT, f"inode {file.ino}: another client removed it"))
 
     def mark_clean(self, file: File) -> None:
         """Record that a file has no uncommitted data."""
@@ -331,6 +337,8 @@ class Ownership:
             message = f"inode {file.ino}: dirty data was discarded because {cause} lost"
             self.fail(file, FsError(errno.EIO, message))
             self.discard(file)
+        elif file.unclean:
+            self.check_name(file, attr)
         file.take_write(attr)
 
 

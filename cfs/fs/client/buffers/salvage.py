@@ -1,28 +1,33 @@
-"""Collects the new files and the dirty data that the cluster has refused, so that they are saved.
+"""Collects the new files and the dirty data that cannot be stored, so that a mount saves them.
 
 A program may already have removed the original, as `mv` from another file system does. Only a mount
 saves them (`gateway.fuse.lost_found`). The clients of a gateway send their unsynced data again, and
 a program on the Python API gets the error itself.
+
+A path is the one that programs last saw. The lost operations give it exactly, and the names that
+the kernel has used give the rest.
 """
 
 from __future__ import annotations
 
+import math
 import stat
-from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import trio
 
-from cfs.core.api.meta import Attr
+from cfs.core.api import meta
 from cfs.fs.client.buffers.dirty import RUN_COST, Dirty
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.losses import Losses, Route
-from cfs.fs.client.inodes.inode import Inode
+from cfs.fs.client.inodes.inode import Inode, Inodes
 from cfs.net.log import LOG
 
-GATHER_S = 1.0
+GATHER_S = 3.0
 """How long the losses of one outage are gathered, so that they are saved together."""
+NAMES_S = 60.0
+"""How long after the last loss its names are kept, for data whose refusal comes later."""
 UNSAVED_BYTES_MAX = 256 << 20
 """Bounds the memory if the local disk hangs. One outage loses at most the dirty data, 64 MiB."""
 
@@ -31,91 +36,151 @@ class Salvaged(NamedTuple):
     """A file, directory or link that was never created, or the dirty data of a file."""
 
     ino: int
-    route: Route
-    attr: Attr | None
+    attr: meta.Attr | None
     """The last attributes that programs saw, if they are known."""
-    data: Dirty | None = None
-    size: int = 0
-    """The size of the file with its `data`."""
+    size: int
+    data: Dirty
+    route: Route = ()
 
 
-Save = Callable[[list[Salvaged]], Path]
-"""Saves items durably in a new file, and returns its path. It runs in a thread; raises OSError."""
+class Shelter(Protocol):
+    """The place in which lost files are saved. Its methods run in a thread, and raise OSError."""
+
+    def save(self, items: list[Salvaged]) -> Path:
+        """Save items durably in a new file, and return its path."""
+        ...
+
+    def location(self) -> Path | None:
+        """Return the directory of those files, if it holds any."""
+        ...
 
 
 class Salvage:
     """One client's lost files, until they are saved."""
 
-    def __init__(self, losses: Losses) -> None:
-        self.saved_in: Path | None = None
-        """The directory in which this process has saved lost files, if it has."""
+    def __init__(self, losses: Losses, inodes: Inodes) -> None:
+        self.shelter: Shelter | None = None
         self.failure = ""
         """The latest reason why lost files were not saved."""
         self._losses = losses
-        self._save: Save | None = None
+        self._inodes = inodes
         self._items: list[Salvaged] = []
+        self._names: dict[int, list[tuple[int, bytes]]] = {}
+        """The directories and names of the inodes that the recent losses concern."""
         self._bytes = 0
-        self._added = trio.Event()
+        self._changed = trio.Event()
         self._saving = trio.Lock()
 
-    def not_created(self, inode: Inode) -> None:
-        """Keep an inode whose queued creation has failed. `discarding` takes a file with data."""
-        attr, file = inode.own_attr, inode.file
-        if attr is None or not attr.nlink or (file is not None and file.unclean):
+    def operation_lost(self, op: Any) -> None:
+        """Note a queued operation that has failed, before its inodes leave the cache."""
+        if self.shelter is None:
             return
-        if not (stat.S_ISREG(attr.mode) and attr.size):
-            self._add(Salvaged(inode.ino, self._losses.route(inode.ino), attr))
+        match op:
+            case meta.Create():
+                self._names[op.ino] = []
+                self._rename(op.ino, None, (op.parent, op.name))
+                self._keep_new(self._inodes[op.ino])
+            case meta.Link():
+                self._rename(op.ino, None, (op.parent, op.name))
+            case meta.Unlink():
+                self._rename(op.ino, (op.parent, op.name), None)
+            case meta.Rename():
+                self._rename(op.ino, (op.parent, op.name), (op.new_parent, op.new_name))
+                if op.replaces > 0:
+                    self._rename(op.replaces, (op.new_parent, op.new_name), None)
 
-    def discarding(self, file: File) -> None:
-        """Keep the dirty data that is about to be discarded, unless the file was removed here."""
+    def keep_data(self, file: File) -> None:
+        """Copy a file's uncommitted data, unless this client has removed the file."""
         file.end_intake()
         attr = file.inode.own_attr
-        if file.dirty and (attr is None or attr.nlink):
-            route = self._losses.route(file.ino)
-            self._add(Salvaged(file.ino, route, attr and file.view(attr), file.dirty, file.size))
-
-    def _add(self, item: Salvaged) -> None:
-        if self._save is None:
+        if self.shelter is None or not file.unclean or (attr is not None and not attr.nlink):
             return
-        if self._bytes + _cost(item) > UNSAVED_BYTES_MAX:
-            self._fail(1, "the local disk is too slow")
-            return
-        self._items.append(item)
-        self._bytes += _cost(item)
-        self._added.set()
+        data = Dirty()
+        for offset, piece in file.overlay_pieces(0, file.size):
+            data.write(offset, piece)
+        self._add(Salvaged(file.ino, attr and file.view(attr), file.size, data))
 
-    async def run(self, save: Save) -> None:
-        """Save lost files until cancelled, and then the remaining ones."""
-        self._save = save
+    async def run(self, shelter: Shelter) -> None:
+        """Save lost files until cancelled, and then also those that remain unstored."""
+        self.shelter = shelter
         try:
             while True:
-                await self._added.wait()
+                with trio.move_on_after(NAMES_S if self._names else math.inf):
+                    await self._changed.wait()
+                if not self._changed.is_set():
+                    self._names.clear()
+                    continue
                 await trio.sleep(GATHER_S)
-                self._added = trio.Event()
+                self._changed = trio.Event()
                 await self.flush()
         finally:
+            for inode in list(self._inodes.values()):
+                if inode.file is not None:
+                    self.keep_data(inode.file)
+                if inode.local_only:
+                    self._keep_new(inode)
             with trio.CancelScope(shield=True):
                 await self.flush()
 
     async def flush(self) -> None:
         """Return when the files that were lost before the call have been saved."""
+        if self.shelter is None or not self._bytes:
+            return
         async with self._saving:
-            if self._save is not None and self._items:
-                items, self._items = self._items, []
-                try:
-                    with trio.CancelScope(shield=True):
-                        path = await trio.to_thread.run_sync(self._save, items)
-                except OSError as error:
-                    self._fail(len(items), str(error))
-                else:
-                    self.saved_in = path.parent
-                    LOG.warning("lost_files_saved", count=len(items), path=str(path))
-                self._bytes -= sum(map(_cost, items))
+            items = [item._replace(route=self._route(item.ino)) for item in self._items]
+            if not items:
+                return
+            self._items = []
+            try:
+                with trio.CancelScope(shield=True):
+                    path = await trio.to_thread.run_sync(self.shelter.save, items)
+            except OSError as error:
+                self._fail(len(items), str(error))
+            else:
+                LOG.warning("lost_files_saved", count=len(items), path=str(path))
+            self._bytes -= sum(map(_cost, items))
+
+    def _keep_new(self, inode: Inode) -> None:
+        """Keep an inode that was never created, unless `keep_data` will take it."""
+        attr, file = inode.own_attr, inode.file
+        if attr is not None and attr.nlink and not (file is not None and file.unclean):
+            self._add(Salvaged(inode.ino, attr, attr.size * stat.S_ISREG(attr.mode), Dirty()))
+
+    def _add(self, item: Salvaged) -> None:
+        if self._bytes + _cost(item) > UNSAVED_BYTES_MAX:
+            self._fail(1, "the local disk is too slow")
+            return
+        self._learn_names(item.ino)
+        self._items.append(item)
+        self._bytes += _cost(item)
 
     def _fail(self, count: int, reason: str) -> None:
         self.failure = reason
         LOG.error("lost_files_not_saved", count=count, error=reason)
 
+    def _rename(
+        self, ino: int, old: tuple[int, bytes] | None, new: tuple[int, bytes] | None
+    ) -> None:
+        self._learn_names(ino)
+        names = self._names[ino] = [n for n in self._names.get(ino, ()) if n not in {old, new}]
+        if new is not None:
+            names.append(new)
+            self._learn_names(new[0])
+
+    def _learn_names(self, ino: int) -> None:
+        """Note the names of an inode and of its parents now, because the kernel forgets them."""
+        self._changed.set()
+        route = self._losses.route(ino)
+        while route and ino not in self._names:
+            self._names[ino], ino = [route[-1]], route[-1][0]
+            route = self._losses.route(ino) or route[:-1]
+
+    def _route(self, ino: int) -> Route:
+        steps: dict[int, tuple[int, bytes]] = {}
+        while ino not in steps and (names := self._names.get(ino)):
+            steps[ino], ino = names[0], names[0][0]
+        return tuple(reversed(steps.values()))
+
 
 def _cost(item: Salvaged) -> int:
-    return RUN_COST + (0 if item.data is None else item.data.cost)
+    return RUN_COST + item.data.cost

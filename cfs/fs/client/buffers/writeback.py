@@ -466,6 +466,7 @@ class Writeback:
         return False
 
     def _committed(self, file: File, new: list[Extent], attr: meta.Attr) -> None:
+        self._ownership.check_name(file, attr)  # a commit can take its lease back itself
         taken, file.flushing = file.flushing, None
         assert taken is not None
         file.committed(new, attr)
@@ -521,7 +522,7 @@ class Writeback:
                 if error.errno == errno.ENOSPC:
                     self._space.refused(file.storage_class)
                     return
-                if file.handle_count or error.errno != errno.ENOENT:
+                if file.handle_count or file.was_named or error.errno != errno.ENOENT:
                     self._ownership.fail(file, error)
                 self._ownership.discard(file)
                 # the kernel may have cached the uncommitted size

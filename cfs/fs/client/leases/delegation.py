@@ -338,9 +338,9 @@ class Delegations:
             if file is not None:
                 self._ownership.settle(file)
 
-    def not_created(self, inode: Inode) -> None:
-        """Salvage an inode whose queued creation has failed."""
-        self._ownership.salvage.not_created(inode)
+    def operation_lost(self, op: object) -> None:
+        """Salvage the file or the name of a queued operation that has failed."""
+        self._ownership.salvage.operation_lost(op)
 
     def lost(self, ino: int, error: FsError, *, expired: bool) -> None:
         """Invalidate an inode after a queued operation failed, and record the error."""

@@ -43,7 +43,6 @@ from msgspec.structs import replace
 from cfs.core.api.meta import (
     Acquire,
     Attr,
-    Create,
     Release,
     ReserveInos,
     ResumeLeases,
@@ -76,8 +75,8 @@ class QueueListener(Protocol):
         """Cache an inode's attributes after its last queued metadata operation has completed."""
         ...
 
-    def not_created(self, inode: Inode) -> None:
-        """Note that the queued creation of an inode has failed; `lost` follows."""
+    def operation_lost(self, op: Any) -> None:
+        """Note that a queued operation has failed; `lost` follows for each of its inodes."""
         ...
 
     def lost(self, ino: int, error: FsError, *, expired: bool) -> None:
@@ -275,8 +274,7 @@ class Queue:
         )
         if waiting.unleased and waiting.program is not None and isinstance(op, CLAIMS):
             self.programs.fence(waiting.program, Cause(change=waiting.tenure.changes))
-        if isinstance(op, Create):
-            self.listener.not_created(self._inodes[op.ino])
+        self.listener.operation_lost(op)
         error = FsError(errno.EIO, f"{type(op).__name__} was lost: {failure}")
         for ino in dict.fromkeys((*waiting.inos, *about)):
             inode = self._inodes[ino]

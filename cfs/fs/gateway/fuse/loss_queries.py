@@ -6,9 +6,22 @@ cluster. `loss_reports` is the daemon's side. The value is a `MountLosses` in ms
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import msgspec
 
 ATTRIBUTE = b"system.cfs.losses"
+LOST_FOUND = "lost+found"
+"""The directory, in that of a client, with the archives of `lost_found`."""
+
+
+def saved_in(client_directory: Path) -> Path | None:
+    """Return a client's directory of lost files, if it holds any and can be read."""
+    directory = client_directory / LOST_FOUND
+    try:
+        return directory if any(directory.glob("*.tar")) else None
+    except OSError:
+        return None
 
 
 class LostFile(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,5 +54,5 @@ class MountLosses(msgspec.Struct, frozen=True, kw_only=True):
     programs: tuple[StoppedProgram, ...] = ()
     has_more: bool = False
     saved_in: bytes = b""
-    """The directory in which the daemon has saved lost files, if it has."""
+    """The directory with saved copies of lost files, if there are any."""
     save_failure: str = ""

@@ -62,7 +62,10 @@ async def report_losses(
             )
         )
 
+    saved_in = None
     with trio.move_on_after(CHECK_S):
+        if (shelter := salvage.shelter) is not None:
+            saved_in = await trio.to_thread.run_sync(shelter.location, abandon_on_cancel=True)
         for ino, loss in reversed(list(client.ownership.losses.recent.items())):
             if len(found) <= FILES_MAX and (
                 now < loss.at + LOSSES_SHOWN_S or ledger.is_fenced(ino)
@@ -83,7 +86,7 @@ async def report_losses(
         files=tuple(found[:FILES_MAX]),
         programs=programs,
         has_more=len(found) > FILES_MAX or len(ledger.stopped) > PROGRAMS_MAX,
-        saved_in=os.fsencode(salvage.saved_in or ""),
+        saved_in=os.fsencode(saved_in or ""),
         save_failure=salvage.failure.encode(errors="backslashreplace").decode(),
     )
     return msgspec.msgpack.encode(report)

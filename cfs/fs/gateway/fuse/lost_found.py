@@ -5,9 +5,11 @@ is readable only by the daemon's user, appears when it is complete, and is never
 
 | Member | Contents |
 |---|---|
-| `PATH` | a whole file, a directory, a symbolic link or a special file |
-| `PATH.at-OFFSET` | one range of a file, whose other bytes are in the cluster or are holes |
+| `TIME/files/PATH` | a whole file, a directory, a symbolic link or a FIFO |
+| `TIME/parts/PATH/at-OFFSET` | a range of a file; its other bytes are in the cluster, or holes |
+| `TIME/parts/PATH/size-BYTES` | nothing; its name gives the size of that file |
 
+`TIME` is the archive's name. tar would otherwise follow a link from one archive for the next one.
 A path starts at the mount's root, or with `inode-NUMBER` where the mount no longer knows the names.
 """
 
@@ -25,8 +27,8 @@ from typing import BinaryIO
 from cfs.fs.client.buffers.dirty import Buffer
 from cfs.fs.client.buffers.salvage import Salvaged
 from cfs.fs.disk.whole import make_directory, replacing
+from cfs.fs.gateway.fuse.loss_queries import LOST_FOUND, saved_in
 
-DIRECTORY = "lost+found"
 RESERVE_BYTES = 256 << 20
 """The free space that archives leave to the logs and to the other nodes on that disk."""
 _TYPES = {
@@ -42,7 +44,7 @@ class LostFound:
     """The archives of one mount, whose root is the inode `root`."""
 
     def __init__(self, client_directory: Path, root: int) -> None:
-        self._directory = client_directory.absolute() / DIRECTORY
+        self._directory = client_directory.absolute() / LOST_FOUND
         self._root = root
 
     def save(self, items: list[Salvaged]) -> Path:
@@ -51,10 +53,15 @@ class LostFound:
         make_directory(self._directory)
         with replacing(path, mode=0o600) as archive:
             for item in items:
-                for member, data in self._members(item):
+                for name, data in self._members(item):
+                    member = _member(f"{path.stem}/{name}", item)
                     self._write(archive, member, data)
             archive.write(bytes(2 * tarfile.BLOCKSIZE))
         return path
+
+    def location(self) -> Path | None:
+        """Return the directory of the archives, if it holds any."""
+        return saved_in(self._directory.parent)
 
     def _write(self, archive: BinaryIO, member: tarfile.TarInfo, data: bytes | Buffer) -> None:
         member.size = len(data)
@@ -64,17 +71,19 @@ class LostFound:
         archive.write(data)
         archive.write(bytes(-member.size % tarfile.BLOCKSIZE))
 
-    def _members(self, item: Salvaged) -> Iterator[tuple[tarfile.TarInfo, bytes | Buffer]]:
+    def _members(self, item: Salvaged) -> Iterator[tuple[str, bytes | Buffer]]:
+        if item.attr is not None and stat.S_IFMT(item.attr.mode) not in _TYPES:
+            return
         top = item.route[0][0] if item.route else item.ino
         names = [os.fsdecode(name) for _, name in item.route]
         path = "/".join(names if top == self._root else [f"inode-{top}", *names])
-        if item.data is None:
-            if item.attr is not None and stat.S_IFMT(item.attr.mode) in _TYPES:
-                yield _member(path, item), b""
+        ranges = item.data.joined()
+        if item.data.size == item.size:
+            yield f"files/{path}", ranges[0][1] if ranges else b""
             return
-        for offset, data in item.data.joined():
-            is_whole = len(data) == item.size and not offset
-            yield _member(path if is_whole else f"{path}.at-{offset}", item), data
+        yield f"parts/{path}/size-{item.size}", b""
+        for offset, data in ranges:
+            yield f"parts/{path}/at-{offset}", data
 
 
 def _member(path: str, item: Salvaged) -> tarfile.TarInfo:

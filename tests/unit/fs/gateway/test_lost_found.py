@@ -14,6 +14,7 @@ from cfs.core.errors import FsError
 from cfs.fs.client.buffers import salvage
 from cfs.fs.gateway.fuse import lost_found
 from cfs.fs.gateway.fuse.known_inodes import Inodes
+from cfs.fs.gateway.fuse.loss_queries import LOST_FOUND
 from tests.unit.fs.client.test_returning_queue import clients
 from tests.unit.fs.client.world import run
 
@@ -23,7 +24,7 @@ class Mount:
 
     def __init__(self, world, files, rival, work, directory):
         self.world, self.files, self.rival, self.work = world, files, rival, work
-        self.directory, self.inodes = directory / lost_found.DIRECTORY, Inodes()
+        self.directory, self.inodes = directory / LOST_FOUND, Inodes()
         self.salvage = files.client.ownership.salvage
         self.inodes.report_to(files.client)
         self.note(work, 1, b"work")
@@ -56,11 +57,13 @@ class Mount:
             await self.files.sync()
 
     async def members(self):
-        await self.salvage.flush()
         found = []
         for path in sorted(self.directory.glob("*")):
             with tarfile.open(path) as archive:
-                found += [(m, m.isreg() and archive.extractfile(m).read()) for m in archive]
+                for member in archive:
+                    top, _, member.name = member.name.partition("/")
+                    assert top == path.stem  # so that no link leads out of another archive's tree
+                    found.append((member, member.isreg() and archive.extractfile(member).read()))
         return found
 
     async def contents(self):
@@ -73,10 +76,11 @@ def with_mount(directory, scenario):
         await mount.write(b"first write", {0: b"asks for the free space"})
         await mount.files.sync()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(mount.salvage.run, lost_found.LostFound(directory, 1).save)
+            nursery.start_soon(mount.salvage.run, lost_found.LostFound(directory, 1))
             await trio.lowlevel.checkpoint()
             await scenario(mount)
             nursery.cancel_scope.cancel()
+        world.cut.clear()
         mount.files.client.ledger.inode_count = 0
 
     run(whole, seeds=1)
@@ -94,9 +98,9 @@ def test_a_file_behind_a_conflict_is_saved_with_its_path_and_owner(tmp_path, siz
             mount.inodes.forget([(ino, 1), (mount.work, 1)])
         await mount.end_conflict()
         ((member, saved),) = await mount.members()
-        assert (member.name, member.uid, member.gid, member.mode) == ("work/file", 7, 8, 0o640)
-        assert saved == data
-        assert mount.salvage.saved_in == mount.directory
+        assert (member.uid, member.gid, member.mode) == (7, 8, 0o640)
+        assert (member.name, saved) == ("files/work/file", data)
+        assert lost_found.LostFound(tmp_path, 1).location() == mount.directory
         assert {stat.S_IMODE(p.stat().st_mode) for p in tmp_path.rglob("*")} == {0o700, 0o600}
 
     with_mount(tmp_path, scenario)
@@ -106,27 +110,68 @@ def test_holes_take_no_space_and_an_unknown_directory_is_named_by_its_inode(tmp_
     async def scenario(mount):
         mount.inodes.forget([(mount.work, 1)])
         await mount.begin_conflict()
-        await mount.write(b"sparse", {0: b"first", 1 << 40: b"last"})
+        await mount.write(b"n" * 255, {0: b"first", 1 << 40: b"last"})
+        await mount.files.setattr(await mount.write(b"only a hole", {}), size=5000)
         await mount.end_conflict()
-        name = f"inode-{mount.work}/sparse"
+        name = f"parts/inode-{mount.work}/{'n' * 255}"
         assert await mount.contents() == [
-            (f"{name}.at-0", b"first"),
-            (f"{name}.at-{1 << 40}", b"last"),
+            (f"{name}/at-0", b"first"),
+            (f"{name}/at-{1 << 40}", b"last"),
+            (f"{name}/size-{(1 << 40) + 4}", b""),
+            (f"parts/inode-{mount.work}/only a hole/size-5000", b""),
         ]
 
     with_mount(tmp_path, scenario)
 
 
-def test_data_that_loses_to_a_rival_is_saved(tmp_path):
+@pytest.mark.parametrize("is_queued", [False, True])
+@pytest.mark.parametrize("away_s", [0, 30])
+@pytest.mark.parametrize("rival", ["writes", "removes", "replaces"])
+def test_data_that_a_rival_has_not_seen_is_reported_and_saved(tmp_path, rival, away_s, is_queued):
     async def scenario(mount):
         await mount.write(b"log", {0: b"stored"})
         await mount.files.sync()
         mount.world.cut.add("a")
         await mount.write(b"log", {6: b"appended"})
-        await mount.rival.write_file("/work/log", b"other")
+        if is_queued:  # a removal takes the commit into the queue
+            await mount.write(b"scratch", {})
+            await mount.files.unlink(mount.work, b"scratch")
+        if rival == "writes":
+            await mount.rival.write_file("/work/log", b"other")
+        elif rival == "removes":
+            await mount.rival.unlink(mount.work, b"log")
+        else:
+            await mount.rival.rename(mount.work, b"old", mount.work, b"log")
         await mount.rival.sync()
+        await trio.sleep(away_s)
         await mount.come_back()
-        assert await mount.contents() == [("work/log.at-6", b"appended")]
+        parts = [("parts/work/log/at-6", b"appended"), ("parts/work/log/size-14", b"")]
+        assert await mount.contents() == parts
+
+    with_mount(tmp_path, scenario)
+
+
+def test_files_have_the_names_that_programs_saw_last(tmp_path):
+    async def scenario(mount):
+        files, work = mount.files, mount.work
+        await mount.begin_conflict()
+        linked = await mount.write(b"x", {0: b"x"})
+        await files.link(linked, work, b"y")
+        mount.note(linked, work, b"y")
+        await files.unlink(work, b"y")
+        await mount.write(b"y", {0: b"y"})
+        directory = (await files.mkdir(work, b"a", 0o755)).ino
+        moved = await mount.write(b"f", {0: b"f"})
+        await files.rename(work, b"f", directory, b"g")
+        mount.inodes.forget([(moved, 1)])
+        await files.rename(work, b"a", work, b"z")
+        await mount.end_conflict()
+        assert await mount.contents() == [
+            ("files/work/x", b"x"),
+            ("files/work/y", b"y"),
+            ("files/work/z", False),
+            ("files/work/z/g", b"f"),
+        ]
 
     with_mount(tmp_path, scenario)
 
@@ -152,17 +197,18 @@ def test_stored_and_removed_files_are_not_saved(tmp_path, has_conflict):
     with_mount(tmp_path, scenario)
 
 
-def test_the_last_losses_are_saved_when_the_mount_ends(tmp_path):
+@pytest.mark.parametrize("size", [0, 300_000])
+def test_unstored_files_are_saved_when_the_mount_gives_up(tmp_path, size):
     async def scenario(mount):
-        await mount.begin_conflict()
-        await mount.write(b"file", {0: b"data"})
-        await mount.end_conflict()
+        mount.world.cut.add("a")
+        await mount.write(b"file", {0: b"x" * size})
+        await trio.sleep(5)
         assert not mount.directory.exists()
 
     with_mount(tmp_path, scenario)
     (path,) = tmp_path.glob("*/*.tar")
     with tarfile.open(path) as archive:
-        assert archive.extractfile("work/file").read() == b"data"
+        assert archive.extractfile(f"{path.stem}/files/work/file").read() == b"x" * size
 
 
 def test_a_full_local_disk_is_reported_and_keeps_its_reserve(tmp_path, monkeypatch):

@@ -382,6 +382,8 @@ class FuseHandlers(pyfuse3.Operations):
         if flags & ~(pyfuse3.RENAME_EXCHANGE | pyfuse3.RENAME_NOREPLACE):
             raise pyfuse3.FUSEError(errno.EINVAL)
         await self.files.rename(*move, flags, caller=caller)
+        for name in (move[:2], move[2:]) if flags & pyfuse3.RENAME_EXCHANGE else (move[2:],):
+            self.inodes.named(self.files.said(*name) or 0, *name)
 
     # --- directories
 
