@@ -8,6 +8,7 @@ feature level 7, another secret names the gateway that serves the shares: [1, `S
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -15,6 +16,7 @@ import trio
 from msgspec.structs import asdict, replace
 
 from cfs.core import levels
+from cfs.core.address_leases import RESPONSIVE_S, TAKEOVER_S
 from cfs.core.api import admin, smb
 from cfs.core.api.cluster import Role
 from cfs.core.api.methods import ROOT_SMB
@@ -61,6 +63,10 @@ class SmbCommands:
         self._forwarded: dict[str, tuple[tuple[str, int], ...]] = {}
         """The last `Poll.forwarded` of each gateway, as known in the Raft term `_term`."""
         self._term = -1
+        self._heard_at = self._heard_since = -math.inf
+        """The time of the holder's last poll, and that of its first one after an interruption."""
+        self._down: set[str] = set()
+        """The forwarders whose connections the holder was last told to end."""
         self._in_maintenance = in_maintenance
         self._replica = replica
         self._stored = Stored(SMB, replica, vault)
@@ -103,10 +109,10 @@ class SmbCommands:
             able=table.shares == whole.shares,
         )
         if leader.term != self._term:
-            self._term, self._forwarded = leader.term, {}
+            self._term, self._forwarded, self._down = leader.term, {}, set()
         self._forwarded[name] = request.forwarded
+        stranded = self._stranded(request, now) if leased else ()
         if leased:
-            self._forwarded = request.forwarders | self._forwarded
             server = await self._record(
                 smb.Server(gateway=name, host=request.host, port=request.port)
             )
@@ -118,16 +124,25 @@ class SmbCommands:
             leased=leased,
             server=server,
             index=index,
-            stranded=self._stranded() if leased else (),
+            stranded=stranded,
             forwarders={n: peers for n, peers in self._forwarded.items() if peers and leased},
         )
 
-    def _stranded(self) -> tuple[tuple[str, int], ...]:
-        """List the forwarded connections of the gateways that are down.
+    def _stranded(self, request: smb.Poll, now: float) -> tuple[tuple[str, int], ...]:
+        """Note a poll of the holder, and list the connections of the forwarders that are down.
 
         The kernel keeps those of a hung process alive, and with them their locks and open files.
+        Silence counts only while the holder is heard, because this leader may have been absent.
         """
-        down = filter(self._gateways.is_down, self._forwarded)
+        if now > self._heard_at + RESPONSIVE_S:
+            self._heard_since, self._down = now, set()
+        self._heard_at, self._forwarded = now, request.forwarders | self._forwarded
+        if now < self._heard_since + TAKEOVER_S:
+            return ()
+        down = set(filter(self._gateways.is_down, self._forwarded))
+        for name in down & self._down:  # the holder has omitted the connections that have ended
+            self._forwarded[name] = request.forwarders.get(name, ())
+        self._down = down
         return tuple(peer for name in down for peer in self._forwarded[name])
 
     async def _record(self, holder: smb.Server) -> smb.Server:

@@ -11,6 +11,7 @@ import trio
 from cfs.core import levels
 from cfs.core.api import smb
 from cfs.core.errors import Unavailable
+from cfs.core.kv import MemoryStore
 from cfs.fs.gateway.smb import forwarder, service
 from cfs.fs.root.access import smb as root
 
@@ -34,7 +35,7 @@ class Site:
     def elect(self):
         """Replace the root leader by one that has only the replicated state."""
         self.term += 1
-        replica = mock.Mock()
+        replica = mock.Mock(state=MemoryStore())
         replica.require.return_value = mock.Mock(term=self.term, level=levels.newest(), applied=1)
         gateways = mock.Mock(is_down=self.down.__contains__)
         self.leader = root.SmbCommands(replica, mock.Mock(), frozenset, gateways)
@@ -101,6 +102,8 @@ def run(monkeypatch):
     monkeypatch.setattr(service, "POLL_S", POLL_S)
     monkeypatch.setattr(service, "SUPERVISE_S", POLL_S / 2)
     monkeypatch.setattr(forwarder, "RETRY_S", POLL_S)
+    monkeypatch.setattr(root, "RESPONSIVE_S", 10 * POLL_S)
+    monkeypatch.setattr(root, "TAKEOVER_S", 2 * POLL_S)
 
     async def main(scenario, other_poll_s):
         with socket.create_server((HOST, 0)) as unused:
@@ -190,7 +193,26 @@ def test_a_connection_that_cannot_be_reported_is_closed(run, monkeypatch):
     run(scenario)
 
 
-def test_the_next_leader_does_not_learn_of_a_connection_that_has_ended(run):
+def test_the_absence_of_the_leader_ends_no_connection(run, monkeypatch):
+    async def scenario(site, port):
+        await site.connect(port)
+        forwarded = await site.accept()
+        monkeypatch.setattr(root, "TAKEOVER_S", 20 * POLL_S)
+        site.silent |= {"holder", "other"}
+        await trio.sleep(30 * POLL_S)
+        site.down.add("other")
+        site.silent.remove("holder")
+        await site.wait_for_polls()
+        assert not site.ended
+        for _ in range(5):  # only now does its silence count
+            await site.wait_for_polls()
+        assert site.ended == {forwarded}
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("has_election", [False, True])
+def test_a_connection_that_has_ended_is_forgotten(run, has_election):
     async def scenario(site, port):
         await site.connect(port)
         forwarded = await site.accept()
@@ -198,7 +220,8 @@ def test_the_next_leader_does_not_learn_of_a_connection_that_has_ended(run):
         site.down.add("other")
         site.holder._peers = lambda _: set()
         await site.wait_for_polls()
-        site.elect()
+        if has_election:
+            site.elect()
         site.holder._peers = lambda _: {forwarded}  # a direct client has got the same port
         await site.wait_for_polls()
         assert not site.ended
