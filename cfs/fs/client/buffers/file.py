@@ -19,13 +19,16 @@ import enum
 import stat
 from bisect import bisect_right
 from collections.abc import Callable
+from contextlib import suppress
 from operator import attrgetter
 from typing import Protocol
 
 import msgspec
+import trio
 
 from cfs.core.api.meta import Attr, Extent, ExtentKind, Lease
 from cfs.core.api.protection import Protection
+from cfs.core.errors import FsError
 from cfs.core.leases.fate import Fate, Grant, Verdict
 from cfs.core.meta import access, extents, protection
 from cfs.fs.client.buffers.dirty import Dirty
@@ -225,6 +228,13 @@ class File:
     def is_mandated(self) -> bool:
         """Whether the data's senders cannot have gone on at another gateway."""
         return all(mandate.is_valid for mandate in self.mandates)
+
+    async def renew_mandates(self, deadline: float) -> None:
+        """Make `is_mandated` rest on new renewals, because the local clock may have stood still."""
+        now = trio.current_time()
+        for mandate in self.mandates:
+            with trio.move_on_at(min(deadline, mandate.until)), suppress(FsError):
+                await mandate.confirm(since=now)
 
     @property
     def writers(self) -> tuple[Program, ...]:

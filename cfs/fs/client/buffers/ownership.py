@@ -224,6 +224,8 @@ class Ownership:
                     continue
             if file.suspect and file.verdict is Verdict.WAIT:
                 await self.locks.learn_of_losses(file.fate, deadline)
+            if file.suspect:
+                await file.renew_mandates(deadline)
             await self._leases.wait_for_release(inode, deadline)
             async with file.acquiring:
                 if inode.writable or inode.recall is not None:

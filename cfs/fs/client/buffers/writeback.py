@@ -418,6 +418,7 @@ class Writeback:
             await self._ownership.locks.reach_shards(file.fate, math.inf)
         except CfsError:
             return False
+        await file.renew_mandates(math.inf)
         return file.is_mandated and file.fate.verdict(is_leased=False) is Verdict.WAIT
 
     async def _finish_queued_commit(

@@ -242,6 +242,31 @@ def test_a_change_under_a_lost_write_lease_is_stored_only_with_its_mandate(chang
     run(scenario, seeds=1)
 
 
+@RENEWED
+def test_data_without_its_write_lease_waits_for_a_renewal_of_its_mandate(is_renewed):
+    """The mandate seems valid throughout, as after a pause in which the clock stood still."""
+
+    def renew():
+        if is_renewed:
+            mandate.extend(math.inf, since=trio.current_time() + 1)
+        else:
+            mandate.revoke()
+
+    async def scenario(world):
+        files, other, ino = await start(world)
+        fh = await files.open(ino, os.O_WRONLY)
+        await files.write(fh, 0, b"old")
+        await files.fsync(fh)
+        mandate.extend(math.inf, since=trio.current_time())
+        with under(mandate):
+            await files.write(fh, 3, b"LATE")
+        await lose_write_lease(world, lambda: other.setattr(ino, size=3))
+        assert (await other.getattr(ino)).size == (7 if is_renewed else 3)
+
+    mandate = Mandate(lambda: trio.lowlevel.current_trio_token().run_sync_soon(renew))
+    run(scenario, seeds=1)
+
+
 @pytest.mark.parametrize(
     ("mode", "change", "is_stored"),
     [
