@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 
-from cfs.core.api.smb import LEASE_S, Poll
+from cfs.core.api.smb import LEASE_S, POLL_S, Poll
 
 RESPONSIVE_S = 4.0
 """The longest time between two polls of a gateway that may take the lease over."""
@@ -74,12 +74,14 @@ class SmbLease:
             return False
         # After the leader itself has stalled, the holder gets the time to poll again.
         responsive = now < self._candidates.get(gateway, (0.0, -math.inf))[1] + RESPONSIVE_S
+        if not responsive and self._holder is not None:
+            self._expires = max(self._expires, now + POLL_S)
         preferred = self._is_preferred(gateway, request, now, RESPONSIVE_S)
         if gateway in self.avoided and self._candidates.keys() - self.avoided:
             if gateway == self._holder and not request.holding:
                 self._holder, self._expires = None, now
             return False
-        free = not self.is_held(now) and (responsive or self._holder is None)
+        free = not self.is_held(now)
         return (gateway == self._holder or (free and preferred)) and self._grant(gateway, now)
 
     def _is_preferred(self, gateway: str, request: Poll, now: float, age_s: float) -> bool:

@@ -127,6 +127,22 @@ def test_from_level_7_the_lease_moves_only_when_its_holder_is_silent_or_leaves()
     assert poll("b", 55, term=2)
 
 
+@pytest.mark.parametrize("is_alive", [True, False])
+def test_after_a_stall_of_the_leader_the_lease_is_held_for_another_poll(is_alive):
+    lease = SmbLease()
+
+    def poll(name, now):
+        return lease.poll_for_all(name, Poll(), term=1, now=now, recorded=None)
+
+    assert poll("a", 0)
+    assert not poll("b", 0)
+    assert not poll("b", 30)
+    assert lease.is_held(30)  # otherwise "b" would close the connections that it forwards
+    assert not poll("b", 30.1)
+    assert not is_alive or poll("a", 30.9)
+    assert poll("b", 31) != is_alive
+
+
 def test_from_level_7_two_gateways_never_hold_the_lease_together():
     chance, lease, term, now, recorded = random.Random(1), SmbLease(), 1, 0.0, None
     expires, holders = dict.fromkeys("abc", 0.0), set()
