@@ -52,8 +52,8 @@ TABLE = {
     14: "the protections against stale state in docs/upgrade-reference.md",
     15: "NFS receipts that name the created inode",
 }
-SUSPENDED_RIGHTS = 15
-"""From this level, a review suspends the rights that an overruled site has withdrawn."""
+OVERRULED_SITES = 15
+"""From this level, both sites record which withdrawals of an overruled site are applied."""
 REVOKED_NODES = 15
 """From this level, a CA rotation does not wait for a node whose certificate is revoked."""
 RECEIPT_INODES = 15

@@ -256,7 +256,7 @@ STATES = (
         "kkk kkk r kk",
         "A failover or failback changes only the roles.",
         keys="ir",
-        secrets=("site-link", "site-follows", "site-baseline", "site-conflicts"),
+        secrets=("site-link", "site-follows", "site-baseline", "site-conflicts", "site-overruled"),
     ),
     State(
         "jobs, findings, events and the audit log",

@@ -116,11 +116,18 @@ def test_a_failback_does_not_trust_a_reverted_site(scene):
 
 
 @pytest.mark.parametrize(
-    "scene", ["overruled_withdrawals", "overruled_after_review", "overruled_during_review"]
+    "scene",
+    [
+        "overruled_withdrawals",
+        "overruled_after_review",
+        "overruled_during_review",
+        "overruled_twice",
+        "overruled_one_way",
+    ],
 )
-def test_a_primary_suspends_what_an_overruled_site_has_withdrawn(scene):
+def test_a_primary_withdraws_what_an_overruled_site_has_withdrawn(scene):
     run(scene)
 
 
-def test_other_changes_of_roles_suspend_nothing():
+def test_other_changes_of_roles_withdraw_nothing():
     run("nothing_overruled")

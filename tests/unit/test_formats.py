@@ -56,6 +56,7 @@ from cfs.fs.root.provisioning import records as claim_records
 from cfs.fs.root.provisioning.attachments import HOLDERS
 from cfs.fs.root.provisioning.grants import GRANTS
 from cfs.fs.root.runtime.vault import Vault
+from cfs.fs.root.sites.overruling import INCIDENT
 from cfs.fs.root.storage.segments.retained import KEPT
 from cfs.fs.root.storage.tier import settings as tier_settings
 from cfs.fs.store import disk_list, identity, index, last_state
@@ -300,6 +301,7 @@ SPECIMENS = {
     "cfs.fs.root.access.s3": secret_table(s3_commands.ACCESS),
     "cfs.fs.root.access.seals": secret_table(SEAL),
     "cfs.fs.root.access.sign_outs": secret_table(SIGN_OUTS),
+    "cfs.fs.root.sites.overruling": secret_table(INCIDENT),
     "cfs.fs.root.access.smb": secret_table(smb_commands.SMB),
     "cfs.fs.store.identity": (
         disk_identity,

@@ -43,10 +43,7 @@ def review(
     elif done:
         for number, _ in reviews.values():
             call_admin(directory, admin.JobControl(id=number, action="cancel"))
-        if any(pending.suspended for _, pending in reviews.values()):
-            for protocol in ("s3", "nfs", "smb"):
-                wait_for_gateways(directory, protocol)
-        elif POLICIES in reviews:
+        if POLICIES in reviews:
             wait_for_gateways(directory)
         report("reviewed", "the review is done", as_json=as_json, changed=True)
     else:
@@ -75,7 +72,6 @@ def _joined(reviews: dict[str, tuple[int, Review]]) -> Review:
         reason=", and ".join(pending.reason for pending in parts),
         names=tuple(name for pending in parts for name in pending.names),
         count=sum(pending.count for pending in parts),
-        suspended=parts[0].suspended,  # only the review of credentials, which is first, has any
     )
 
 

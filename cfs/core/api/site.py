@@ -95,6 +95,10 @@ class Site(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """See `SiteRecord.handed`; None from an earlier release."""
     notices_reverts: bool = False
     """Whether the site's software goes on hold if its secondary has a point that it has lost."""
+    unreviewed: bool = False
+    """Whether the site refuses a handover, because a review is unfinished."""
+    closes_policies: bool = False
+    """Whether that includes the review of bucket policies, which allow nothing until then."""
 
 
 class Demote(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -158,11 +162,14 @@ class SiteSettings(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """
 
     records: tuple[tuple[bytes, bytes], ...]
-    changed: tuple[str, ...] | None = None
+    changes: dict[str, bytes] | None = None
     """The entries of the access tables that the site has changed since its forced promotion.
 
-    It is None if no such promotion waits for a failback, and from an earlier release.
+    Each has its new digest, which is empty for a removal. This is None if no such promotion waits
+    for a failback, and from an earlier release.
     """
+    promoted_ms: int = 0
+    """The time of that promotion's snapshot, which tells it from another in the same term."""
 
 
 class Introduce(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

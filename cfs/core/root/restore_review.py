@@ -7,9 +7,6 @@ A recovery that cannot read the credentials leaves a running job, and the leader
 
 From level 13, every return to older metadata also leaves such a job for the bucket policies, and so
 do a forced failover and the restore of a cluster.
-
-From level 15, a review also suspends the credentials that an overruled site is known to have
-withdrawn. They stay in their tables, but admit no client until the review ends.
 """
 
 from __future__ import annotations
@@ -40,52 +37,46 @@ class Review(msgspec.Struct, frozen=True, kw_only=True):
     names: tuple[str, ...]
     count: int
     """The number of credentials, which is larger than that of `names` if those did not fit."""
-    suspended: int = 0
-    """How many of the credentials, from the first, admit no client. It is stored only if not 0."""
 
     @classmethod
-    def of(cls, reason: str, names: Sequence[str], suspended: Sequence[str] = ()) -> Review:
-        """Return the review of some credentials, and of those that it suspends."""
-        first = dict.fromkeys(suspended)
-        names = [*first, *(name for name in names if name not in first)]
+    def of(cls, reason: str, names: Sequence[str]) -> Review:
+        """Return the review of some credentials."""
         fitting, size = [], 0
         for name in names:
             size += len(msgspec.msgpack.encode(name))
             if size > NAMES_BYTES_MAX:
                 break
             fitting.append(name)
-        return cls(reason=reason, names=tuple(fitting), count=len(names), suspended=len(first))
+        return cls(reason=reason, names=tuple(fitting), count=len(names))
 
     @property
     def spec(self) -> dict[str, Any]:
         """The review as it is stored."""
-        spec = msgspec.structs.asdict(self)
-        if not self.suspended:
-            del spec["suspended"]
-        return spec
-
-    def suspends(self, name: str) -> bool:
-        """Return whether a credential is suspended. All are, if the suspended ones did not fit."""
-        return self.suspended > len(self.names) or name in self.names[: self.suspended]
+        return msgspec.structs.asdict(self)
 
     def lines(self) -> list[str]:
         """Describe the review for an administrator."""
         more = [f"and {self.count - len(self.names)} more"] * (self.count > len(self.names))
-        marked = (f"{name} (suspended)" for name in self.names[: self.suspended])
         return [
             f"these credentials may have been withdrawn, because {self.reason}:",
-            *(f"  {name}" for name in (*marked, *self.names[self.suspended :], *more)),
+            *(f"  {name}" for name in (*self.names, *more)),
             f"withdraw again those that must not be valid, then run {COMMAND} --done",
         ]
 
 
-def suspending(kv: Reader) -> list[Review]:
-    """Return the unfinished reviews that suspend credentials."""
-    return [
-        msgspec.convert(job.spec, Review)
-        for job in jobs.read_jobs(kv)
-        if job.kind == KIND and job.spec.get("suspended") and not jobs.is_over(job)
-    ]
+def delaying_handover(kv: Reader) -> set[str]:
+    """Return the kinds of the unfinished reviews, which a planned failover would leave behind."""
+    if records.get_counters(kv).level < levels.S3_USERS:  # a failback may leave its review open
+        return set()
+    return {job.kind for job in jobs.read_jobs(kv) if not jobs.is_over(job)} & {KIND, POLICIES}
+
+
+def handover_refusal(primary: str) -> str:
+    """Explain why a primary with an unfinished review keeps its role."""
+    return (
+        f"rights that may have been withdrawn wait for a review at {primary}: "
+        f"first finish {COMMAND} there"
+    )
 
 
 def request(kv: Writer, reason: str, now_ms: int) -> None:

@@ -39,6 +39,7 @@ from cfs.fs.root.runtime.session_skip import SessionSkip
 from cfs.fs.root.runtime.sweep import Shards
 from cfs.fs.root.service import Number, RootService, plain_session_number
 from cfs.fs.root.sites.link import Links
+from cfs.fs.root.sites.overruling import closes_policies
 from cfs.fs.root.sites.replication import SiteReplication
 from cfs.fs.root.storage.features import Storage
 from cfs.fs.root.storage.segments.rewriter import DataPath
@@ -214,7 +215,10 @@ class RootServer:
             incarnations=cluster.incarnations,
             stamp=cluster.rollback.exchange,
             before_poll=access.before_poll,
-            is_unreviewed=lambda: bool(runtime.jobs.active(POLICIES)),
+            is_unreviewed=lambda: (
+                bool(runtime.jobs.active(POLICIES))
+                or closes_policies(runtime.vault, runtime.replica.state)
+            ),
             before_session=skip.complete,
             status=self.status,
             clock=runtime.clock,

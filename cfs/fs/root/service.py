@@ -50,7 +50,6 @@ from cfs.core.root.records import TokenRecord
 from cfs.core.root.settings import read_settings
 from cfs.fs.membership.map_delta import MapHistory
 from cfs.fs.membership.view import ClusterView
-from cfs.fs.root.access import suspension
 from cfs.fs.root.access.disclosure import disclosed, within_level
 from cfs.fs.root.access.gateways import REGISTRY
 from cfs.fs.root.access.nfs import EXPORTS
@@ -233,13 +232,6 @@ class RootService:
             smb=SMB.read(self._vault, state) if wants_smb else None,
             index=self._replica.require().applied,
         )
-        if context.peer.role != Role.SITE:
-            reply = msgspec.structs.replace(
-                reply,
-                access=reply.access and suspension.of_s3(state, reply.access),
-                nfs=reply.nfs and suspension.of_nfs(state, reply.nfs),
-                smb=reply.smb and suspension.of_smb(state, reply.smb),
-            )
         return disclosed(reply, context.peer.role, scope)
 
     async def _enrol(self, context: Context, request: root.Enrol, _payload: Any) -> root.EnrolReply:

@@ -36,6 +36,8 @@ SCENES = {
         overruled.overruled_withdrawals,
         overruled.overruled_after_review,
         overruled.overruled_during_review,
+        overruled.overruled_twice,
+        overruled.overruled_one_way,
         overruled.nothing_overruled,
     )
 }

@@ -1,21 +1,26 @@
-"""The rights that a primary serves between overruling a site and the failback."""
+"""The rights that both sites serve after the primary has overruled the other."""
 
 from __future__ import annotations
 
 import json
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
+import pytest
 import trio
 
 from cfs.core.api import smb
 from cfs.core.api.root import GetVolumeKeys
 from cfs.core.api.volumes import WHOLE_CLUSTER
+from cfs.core.errors import Refused
 from cfs.core.root import restore_review, sites
+from cfs.core.root.events import KEPT_MAX, read_events
 from cfs.core.root.jobs import read_jobs
 from cfs.fs.root.access import rights as tables
-from cfs.fs.root.access.seals import read_stamps
 from cfs.fs.root.access.smb import SmbCommands
+from cfs.fs.root.sites import overruling
+from cfs.fs.root.sites.source import Source
 from tests.sim.copies import stopped
 from tests.sim.engine import CURRENT
 from tests.sim.pairs import rights
@@ -77,50 +82,118 @@ async def _fail_over(*order: Site) -> None:
         await trio.sleep(SETTLE_S)
 
 
-async def _overrule(rig: Rig, images: dict[Any, Any]) -> None:
-    """Withdraw every kind of right at the reverted secondary, and follow them at the primary."""
-    first, second = rig.sites
-    gone = rig.granted[1]
-    await rights.grant(rig)  # the snapshot lacks this user, who must not be locked out
-    before = await _served(first)
-    of_user = {name for name in before if name.endswith((f" {gone}", rights.network_of(gone)))}
-    of_user.remove(f"OIDC provider {gone}")
-    assert len(of_user) == 5, of_user
+async def _import_key(site: Site, access: str) -> None:
+    await site.command("s3_key_import", access=access, secret="s" * 8, user="b", uid=9, gid=1)
+
+
+async def _promote_reverted(rig: Rig, images: dict[Any, Any], user: str) -> None:
+    """Withdraw every kind of right at the reverted secondary, and let the primary overrule it."""
+    second = rig.sites[1]
     with rig.partitioned():
         await revert(second, images)
         await second.command("site_failover", site=second.name, accept_loss=True)
-        await rights.withdraw_replicated(second, gone)
+        await rights.withdraw_replicated(second, user)
+        await _import_key(second, "stray")
         await second.client(lambda files: S3(files).require("DELETE", "", "policy="))
     await trio.sleep(2 * SETTLE_S)
     assert sites.follows(second.cluster.root().state)
+
+
+def _held(site: Site, user: str) -> set[str]:
+    return set(rights.valid_rights(site, user)) - {f"client {user}", "the token"}  # not replicated
+
+
+async def _overrule(rig: Rig, images: dict[Any, Any]) -> None:
+    """Follow each site's withdrawals at the other one, through restarts and the failback."""
+    first, second = rig.sites
+    kept, gone = rig.granted
+    await rights.grant(rig)  # the snapshot lacks this user, who must not be locked out
+    await first.command("s3_key_remove", access=kept)
+    await first.command("smb_share_add", name=kept, path="/", allow=["@1"])
+    removed = {f"{kind} {gone}" for kind in ("S3 key", "SMB user", "OIDC rule")}
+    expected = await _served(first) - removed
+    assert len(_held(first, gone)) == 5
+    await _promote_reverted(rig, images, gone)
     for _ in range(2):
-        assert await _served(first) == before - of_user, await _served(first) & of_user
+        assert await _served(first) == expected, await _served(first) ^ expected
+        assert not _held(first, gone)
         assert not await first.client(is_public)
         assert await has_review(first)
         begun = _reviews(first)
         await _restart(first)
         assert _reviews(first) == begun
-    server = first.cluster.root_server()  # a console signs in only by a rule with a stamp
-    stamps = read_stamps(server.vault, server.replica.state)
-    assert stamps.keys() & set(rig.granted) == set(rig.granted) - {gone}, stamps
+    assert not {f"S3 key {kept}", f"SMB share {kept}"} & await _served(second)
+    assert any("run cfs failback" in problem for problem in await first.problems())
+    noted = [event.arguments for event in read_events(first.cluster.root().state, 0, KEPT_MAX)]
+    assert (f"S3 key {gone}", "removed", second.name) in noted, noted
     listed = json.loads("".join((await first.cfs("admin", "review")).lines))
-    assert set(listed["names"][: listed["suspended"]]) == of_user, listed
-    await first.command("s3_key_remove", access=gone)
+    assert "public access blocks" in listed["names"][0], listed
     await first.cfs("admin", "review", "--done")
+    await first.command("smb_user_add", name=gone, uid=7, gid=1, secret=bytes(16))
+    expected.add(f"SMB user {gone}")  # a right that is granted again stays
     await _restart(first)
     assert not await has_review(first)
-    assert await _served(first) == before - {f"S3 key {gone}"}
+    assert await _served(first) == expected
     assert await first.client(is_public)
     await fail_back(rig, first, no_merge=True)
     await trio.sleep(SETTLE_S)
-    assert await _served(second) == before - {f"S3 key {gone}"}
+    left = "".join((await second.cfs("admin", "review")).lines)
+    assert "S3 " not in left, left
+    await second.cfs("admin", "review", "--done")  # of its own members
+    await second.cfs("admin", "release")
+    await _import_key(second, gone)
+    await _fail_over(first)
+    assert await _served(first) == await _served(second) == expected | {f"S3 key {gone}"}
 
 
 async def overruled_withdrawals(rig: Rig) -> None:
-    """The primary suspends what the overruled site has withdrawn, without a failback."""
+    """The sites exchange their withdrawals without a failback."""
     first, second, images = await _pair(rig)
     await _fail_over(second, first)
     await _overrule(rig, images)
+
+
+async def overruled_twice(rig: Rig) -> None:
+    """Withdrawals and the review cover the next secondary, and a repetition in one term."""
+    first, second, images = await _pair(rig)
+    await _fail_over(second, first)
+    for user in rig.granted:
+        with mock.patch.object(overruling, "EVENTS_MAX", 2):
+            await _promote_reverted(rig, images, user)
+        noted = read_events(first.cluster.root().state, 0, KEPT_MAX)
+        assert [e.arguments[0] for e in noted if e.code == "more_withdrawn"][-1] == "3"
+        await revert(second, images)
+        assert await rig.catch_up()
+        for site in rig.sites:
+            assert not _held(site, user)
+            assert not await site.client(is_public)
+        with pytest.raises(Refused, match="first finish cfs admin review"):
+            await second.command("site_failover", site=second.name)
+        await first.cfs("admin", "review", "--done")
+        assert await rig.catch_up()
+        await trio.sleep(SETTLE_S)
+        assert await second.client(is_public)
+    await _fail_over(second)
+    assert not any(_held(second, user) for user in rig.granted)
+
+
+async def overruled_one_way(rig: Rig) -> None:
+    """The primary follows a site that stays writable, and asks for a review when that stops."""
+    first, second, images = await _pair(rig)
+    await _fail_over(second, first)
+    with mock.patch.object(Source, "_stop"):  # as if it could not reach the primary
+        with rig.partitioned():
+            await revert(second, images)
+            await second.command("site_failover", site=second.name, accept_loss=True)
+        for user in rig.granted:
+            await trio.sleep(2 * SETTLE_S)
+            assert _held(first, user)
+            await rights.withdraw_replicated(second, user)
+            await trio.sleep(SETTLE_S)
+            assert not _held(first, user)
+        await first.cfs("admin", "review", "--done")
+    await trio.sleep(2 * SETTLE_S)
+    assert await has_review(first)
 
 
 async def overruled_after_review(rig: Rig) -> None:
@@ -135,7 +208,7 @@ async def overruled_after_review(rig: Rig) -> None:
 
 
 async def overruled_during_review(rig: Rig) -> None:
-    """Nor does that review keep them from being suspended while it is unfinished."""
+    """Nor does that review keep them from being applied while it is unfinished."""
     first, second, images = await _pair(rig)
     await _fail_over(second)
     with rig.partitioned():
@@ -144,7 +217,7 @@ async def overruled_during_review(rig: Rig) -> None:
 
 
 async def nothing_overruled(rig: Rig) -> None:
-    """Failovers, a failback and the revert of a secondary suspend nothing."""
+    """Failovers, a failback and the revert of a secondary withdraw nothing."""
     first, second, images = await _pair(rig)
     before = await _served(first)
     await _fail_over(second, first)

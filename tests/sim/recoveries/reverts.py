@@ -161,6 +161,8 @@ async def former_role(rig: Rig) -> None:
             await _write(old, f"/reverted{number}")
         await trio.sleep(SETTLE_S)
         await _refused(rig, new, "run cfs failback --no-merge")
+        await _refused(rig, new, "first finish cfs admin review", no_merge=True)
+        await new.cfs("admin", "review", "--done")
         conflicts = await _set_aside(rig, old if number else new)
         assert await _read(old, conflicts[f"/reverted{number}"]) == f"/reverted{number}"
         assert await _read(old, f"/promoted{number}") == f"/promoted{number}"
@@ -194,12 +196,10 @@ async def overruled_failover(rig: Rig) -> None:
     await trio.sleep(SETTLE_S)
     jobs = first.cluster.root_server().jobs
     await trio.sleep(SETTLE_S)
-    assert [list(job.spec["names"]) for job in jobs.active(restore_review.KIND)] == [
-        ["S3 key gone"]
-    ]
+    assert [len(job.spec["names"]) for job in jobs.active(restore_review.KIND)] == [1]  # buckets
+    assert "S3 key gone" not in _settings(first)[0][0]
     assert jobs.active(restore_review.POLICIES)
     await _refused(rig, first, "first finish cfs admin review", no_merge=True)
-    await first.command("s3_key_remove", access="gone")
     await first.cfs("admin", "review", "--done")
     await fail_back(rig, first, no_merge=True)
     assert not sites.follows(second.cluster.root().state)

@@ -17,12 +17,10 @@ smb_domain  the rules for the Active Directory domain and for allow lists
 gateways    gateway heartbeats and service addresses
 volumes     the volume of a key, export, share or user
 disclosure  what each member receives of the three tables, and what depends on a volume
-names       the phrases that identify the entries of the tables
 rights      the entries of the tables, as recoveries list and merge them
 copies      keeps the tables on the storage nodes, for a metadata restore
 review      the review of the credentials that a restore brought back
 policy_review  the review of the bucket policies that it brought back
-suspension  withholds the credentials that a review suspends
 problems    the gateways' lines in `cfs status`
 kinds       the kinds of this package's problems in `cfs status`
 """

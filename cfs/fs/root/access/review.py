@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -10,7 +9,6 @@ import trio
 
 from cfs.core import levels
 from cfs.core.errors import Malformed, Refused, Unavailable
-from cfs.core.root.jobs import read_jobs
 from cfs.core.root.records import JobState
 from cfs.core.root.restore_review import COMMAND, KIND, POLICIES, Review
 from cfs.fs.root.access import kinds, rights
@@ -28,11 +26,10 @@ class Reviews:
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self._jobs = runtime.jobs
-        self._requiring = trio.Lock()
         kind = JobKind(
             name=KIND,
             run=self._run,
-            key=lambda spec: "" if spec.get("suspended") else KIND,  # see `_replace`
+            key=lambda spec: f"{KIND} of {spec['count']}",  # a successor has another length
             check=check_spec,
             check_control=check_control,
             unit="entries",
@@ -50,39 +47,36 @@ class Reviews:
         if has_level and not self._jobs.active(POLICIES):
             await self._jobs.start(POLICIES, Review.of(reason, ()).spec, started_by="restore")
 
-    async def require_once(self, reason: str, names: Sequence[str], suspend: Sequence[str]) -> None:
-        """Start the reviews of credentials and policies, unless they have run for this reason.
-
-        They start again for a credential in `suspend` that none of them has suspended.
-        """
-        async with self._requiring:
-            replica = self._runtime.replica
-            if replica.require().level < levels.SUSPENDED_RIGHTS:
-                names, suspend = list(dict.fromkeys((*suspend, *names))), ()
-            jobs = [job for job in read_jobs(replica.state) if job.spec.get("reason") == reason]
-            earlier = [msgspec.convert(job.spec, Review) for job in jobs if job.kind == KIND]
-            new = [name for name in suspend if not any(one.suspends(name) for one in earlier)]
-            if new or not jobs:  # first, because a job of either kind says that this is done
-                await self.suspend_policies(reason)
-            if new:
-                await self._replace(reason, names, new)
-            elif not earlier:
-                await self.begin(Review.of(reason, names))
-
-    async def _replace(self, reason: str, names: Sequence[str], suspend: Sequence[str]) -> None:
-        """Start a review that takes over the credentials of the unfinished ones, and end those."""
-        jobs, old = self._jobs.active(KIND), self._open()
-        if len(old) < len(jobs):
+    async def extend(self, review: Review) -> None:
+        """Start a review durably, in place of an unfinished one, whose entries it takes over."""
+        jobs = [job for job in self._jobs.active(KIND) if job.spec["count"]]
+        if len(jobs) < len(self._jobs.active(KIND)):
             raise Unavailable("the rights that need a review are still being listed")
-        review = Review.of(
-            reason,
-            list(dict.fromkeys((*names, *(name for one in old for name in one.names)))),
-            [*suspend, *(name for one in old for name in one.names[: one.suspended])],
-        )
-        await self._jobs.start(KIND, review.spec, started_by="restore")
+        old = self._open()
+        if any(set(review.names) <= set(one.names) for one in old):
+            return
+        parts = [review, *old]
+        reasons = (reason for one in parts for reason in one.reason.split(", and "))
+        names = dict.fromkeys(name for one in parts for name in one.names)
+        joined = Review.of(", and ".join(dict.fromkeys(reasons)), list(names))
+        count = joined.count + sum(one.count - len(one.names) for one in parts)
+        spec = msgspec.structs.replace(joined, count=count).spec
+        await self._jobs.start(KIND, spec, started_by="restore")
         for job in jobs:
-            if job.spec["count"] == len(job.spec["names"]):  # otherwise it covers unnamed ones
+            await self._jobs.control(job.number, state=JobState.CANCELLED)
+
+    async def drop_replicated(self) -> None:
+        """Leave only members and API tokens to review, once the primary has replaced the rest."""
+        for job in self._jobs.active(KIND):
+            old = msgspec.convert(job.spec, Review)
+            names = [name for name in old.names if not name.startswith(rights.PREFIXES)]
+            if len(names) < len(old.names) == old.count:  # unnamed entries may be members
+                if names:
+                    spec = Review.of(old.reason, names).spec
+                    await self._jobs.start(KIND, spec, started_by="restore")
                 await self._jobs.control(job.number, state=JobState.CANCELLED)
+        while jobs := self._jobs.active(POLICIES):
+            await self._jobs.control(jobs[0].number, state=JobState.CANCELLED)
 
     async def end(self, reason: str, kind: str = KIND) -> None:
         """End the review with this reason, if any, because the withdrawals are known now."""
@@ -116,12 +110,6 @@ def examples(review: Review) -> str:
 
 
 def _problem(review: Review) -> Problem:
-    if review.suspended:
-        return Problem(
-            kinds.RESTORE_UNREVIEWED,
-            "credentials that the other site has withdrawn or changed are suspended, and others "
-            f"may have been withdrawn ({examples(review)}): check them with {COMMAND}",
-        )
     return Problem(
         kinds.RESTORE_UNREVIEWED,
         "a recovery brought back credentials that may have been withdrawn since its copy "

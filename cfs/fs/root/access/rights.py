@@ -11,7 +11,6 @@ from cfs.core.api.cluster import Role
 from cfs.core.api.s3 import Bucket
 from cfs.core.api.s3_users import Group, Policy, User
 from cfs.core.kv import Reader
-from cfs.fs.root.access import names
 from cfs.fs.root.access.api_tokens import TOKENS, StoredToken
 from cfs.fs.root.access.nfs import EXPORTS
 from cfs.fs.root.access.oidc import OIDC
@@ -42,23 +41,29 @@ class Rights(NamedTuple):
 
 
 def _in_volume(kind: str) -> Callable[[Bucket | User | Group | Policy], str]:
-    return lambda one: names.s3_entry(kind, one.name, one.volume)
+    return lambda one: f"S3 {kind} {one.name}" + (f" of volume {one.volume}" if one.volume else "")
 
 
-S3_KEYS = Rights(ACCESS, "keys", names.s3_key, "s3 key create")
+S3_KEYS = Rights(ACCESS, "keys", lambda key: f"S3 key {key.access}", "s3 key create")
 S3_BUCKETS = Rights(ACCESS, "buckets", _in_volume("bucket"), "s3 bucket set")
 S3_USERS = Rights(ACCESS, "users", _in_volume("user"), "s3 user add")
 S3_GROUPS = Rights(ACCESS, "groups", _in_volume("group"), "s3 group add")
 S3_POLICIES = Rights(ACCESS, "policies", _in_volume("policy"), "s3 policy set")
-NFS_EXPORTS = Rights(EXPORTS, "exports", names.nfs_export, "nfs export add")
-SMB_SHARES = Rights(SMB, "shares", names.smb_share, "smb share add")
-SMB_USERS = Rights(SMB, "users", names.smb_user, "smb user add")
-OIDC_PROVIDERS = Rights(OIDC, "providers", names.oidc_provider, "oidc provider set")
-OIDC_RULES = Rights(OIDC, "rules", names.oidc_rule, "oidc rule add")
+NFS_EXPORTS = Rights(
+    EXPORTS, "exports", lambda one: f"NFS export {one.path} to {one.network}", "nfs export add"
+)
+SMB_SHARES = Rights(SMB, "shares", lambda share: f"SMB share {share.name}", "smb share add")
+SMB_USERS = Rights(SMB, "users", lambda user: f"SMB user {user.name}", "smb user add")
+OIDC_PROVIDERS = Rights(
+    OIDC, "providers", lambda one: f"OIDC provider {one.name}", "oidc provider set"
+)
+OIDC_RULES = Rights(OIDC, "rules", lambda rule: f"OIDC rule {rule.name}", "oidc rule add")
 ALL = (
     *(S3_KEYS, S3_BUCKETS, S3_USERS, S3_GROUPS, S3_POLICIES),
     *(NFS_EXPORTS, SMB_SHARES, SMB_USERS, OIDC_PROVIDERS, OIDC_RULES),
 )
+PREFIXES = ("S3 ", "NFS ", "SMB ", "OIDC ")
+"""How the names of all these entries begin."""
 
 
 def within_volumes(table: StoredTable[Any], value: Any, volumes: Container[int]) -> Any:

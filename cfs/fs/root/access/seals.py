@@ -15,7 +15,6 @@ from cfs.core.api.s3 import Seal
 from cfs.core.formats import Format
 from cfs.core.kv import Reader
 from cfs.core.root import records, sites
-from cfs.fs.root.access import suspension
 from cfs.fs.root.access.oidc import OIDC
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.tables import Stored, StoredTable
@@ -40,7 +39,7 @@ def read_seal(vault: Vault, state: Reader) -> Seal:
 def read_stamps(vault: Vault, state: Reader) -> dict[str, bytes]:
     """Return, for each OIDC rule, a value that changes whenever its sessions must end."""
     seal = read_seal(vault, state).key
-    sources = suspension.of_oidc(state, OIDC.read(vault, state)).sources() if seal else {}
+    sources = OIDC.read(vault, state).sources() if seal else {}
     return {name: hmac.digest(seal, secret, "sha256") for name, (secret, _) in sources.items()}
 
 

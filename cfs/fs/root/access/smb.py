@@ -26,7 +26,7 @@ from cfs.core.api.volumes import WHOLE_CLUSTER
 from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.formats import Format
 from cfs.core.root.smb_lease import SmbLease
-from cfs.fs.root.access import smb_domain, suspension
+from cfs.fs.root.access import smb_domain
 from cfs.fs.root.access.gateways import Gateways
 from cfs.fs.root.access.volumes import ALLOW_ADVICE, name_of, number_at, number_of
 from cfs.fs.root.cluster.keys import admission
@@ -87,8 +87,7 @@ class SmbCommands:
         self.handlers: Mapping[str, Handler] = handles(ROOT_SMB, self._poll)
 
     async def _poll(self, context: Context, request: smb.Poll, _payload: Any) -> smb.PollReply:
-        stored = await self._read()
-        whole = suspension.of_smb(self._replica.state, stored)
+        whole = await self._read()
         sees_all = VOLUME_SMB_SECRETS.is_held_by(context.peer.role, context.peer.scope)
         table = whole if sees_all else without_volumes(whole)
         digest = hashlib.sha256(SMB.encode(table)).digest()
@@ -99,7 +98,7 @@ class SmbCommands:
             leased = self._lease.poll(name, request, term=leader.term, now=now)
             return smb.PollReply(digest=digest, table=changed, leased=leased, index=index)
         server, self._lease.avoided = self._server.get(), self._in_maintenance()
-        first = not server.gateway and not any(share.smb_only for share in stored.shares)
+        first = not server.gateway and not any(share.smb_only for share in whole.shares)
         leased = self._lease.poll_for_all(
             name,
             request,

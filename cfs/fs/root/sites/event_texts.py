@@ -30,3 +30,9 @@ DIVERGED = Wording(
 HANDED_OVER = Wording(
     "handed_over", "site", "failover: {} has handed over to {} and is the secondary"
 )
+RIGHT_WITHDRAWN = Wording("right_withdrawn", "site", "the {} was {}, to match a withdrawal at {}")
+MORE_WITHDRAWN = Wording(
+    "more_withdrawn",
+    "site",
+    "{} more entries were withdrawn to match {}; the leader's log names them",
+)

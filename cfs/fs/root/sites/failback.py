@@ -118,12 +118,13 @@ class Failback:
         take_keys: Callable[[Link], Awaitable[object]],
         administer: Administer,
         shards: Shards,
+        meet: Callable[[Link, Site], Awaitable[None]],
     ) -> None:
         """Set up the job that returns the primary role to the original site after a failover.
 
         `take_keys` copies the other site's missing volume keys.
 
-        See `Follower.take_volume_keys`.
+        See `Follower.take_volume_keys`. `meet` is `Overruling.meet`.
         """
         self._replica = replica
         self._connect = connect
@@ -136,6 +137,7 @@ class Failback:
         self._take_keys = take_keys
         self._administer = administer
         self._shards = shards
+        self._meet = meet
         self.kind = JobKind(
             name=KIND, run=self.run, unit="entries", key=lambda _spec: KIND, check=self._check
         )
@@ -399,7 +401,7 @@ class Failback:
         _check_independent(spec.options, both.paths())
         if obstacle:
             if not dry_run:  # a review suspends the bucket policies
-                await self._settings.review_differences(link, remote, term=site.term)
+                await self._meet(link, remote)
             self._require_reviewed(remote)
         return replace(spec.options, trusted=not obstacle), both
 

@@ -27,6 +27,7 @@ from cfs.core.api.site import (
     Site,
 )
 from cfs.core.errors import CfsError, NoSpace, NotFound, Refused
+from cfs.core.root.restore_review import handover_refusal
 from cfs.core.root.sites import SiteRecord, SiteRole, read_site
 from cfs.fs.root.cluster.health import replication_lag
 from cfs.fs.root.runtime.dispatcher import Table
@@ -275,6 +276,8 @@ class Failover:
                     f"cannot fail over: the initial sync from {remote.name} is "
                     "incomplete; check cfs site status"
                 )
+            if remote.unreviewed and not remote.rolled_back:  # a hold has its own refusal
+                raise UnsafeFailover(f"cannot fail over: {handover_refusal(remote.name)}")
             await self._fetch(link, None, accept_loss=accept_loss)  # keeps the write pause short
             if (missing := await self._follower.fetch_missing(link)) and not accept_loss:
                 raise UnsafeFailover(

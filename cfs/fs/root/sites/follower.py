@@ -19,7 +19,7 @@ at growing intervals; see also `space`. A pause cancels the pass and keeps the s
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from functools import partial
 from typing import TypeVar
 
@@ -147,13 +147,16 @@ class Follower:
         raise_level: Callable[[int], Awaitable[object]] | None = None,
         match_shards: Callable[[int], Awaitable[None]] | None = None,
         lacks_disks: Callable[[], bool] = lambda: False,
+        receiving: Callable[[Site | None], AbstractAsyncContextManager[object]] = nullcontext,
     ) -> None:
         """Create the worker that replicates from the primary site.
 
         `invite` creates an invitation to this site, `capacity` returns its size (see `_fits`),
         and `raise_level` runs `cfs admin upgrade finish`. `match_shards` is `ShardGrowth.match`.
-        `lacks_disks` returns whether storing data may wait for a disk.
+        `lacks_disks` returns whether storing data may wait for a disk. `receiving` is
+        `Overruling.receiving`.
         """
+        self._receiving = receiving
         self._lacks_disks = lacks_disks
         self._raise_level = raise_level
         self._match_shards = match_shards
@@ -509,6 +512,12 @@ class Follower:
         requested_ms = self._replica.now_ms()
         await self._fits(link, site)  # before the primary marks a recovery point
         point = given or await self._request_point(link, site)
+        async with self._receiving(self._site_state.observed.peer):
+            return await self._copy_point(link, point, site, requested_ms, waits=waits)
+
+    async def _copy_point(
+        self, link: Link, point: RecoveryPoint, site: SiteRecord, requested_ms: int, *, waits: bool
+    ) -> SiteRecord:
         await self._follow_shards(point)
         await self._keys(link)
         async with open_tasks() as nursery:

@@ -20,6 +20,7 @@ from cfs.fs.root.sites.failover import Failover
 from cfs.fs.root.sites.follower import Follower
 from cfs.fs.root.sites.link import Connect, Link, Links
 from cfs.fs.root.sites.missing import MissingData
+from cfs.fs.root.sites.overruling import INCIDENT, Overruling
 from cfs.fs.root.sites.refetch import Refetcher
 from cfs.fs.root.sites.resolving import Resolving
 from cfs.fs.root.sites.settings import SettingsMerge
@@ -65,6 +66,10 @@ class SiteReplication:
             announce=replica.note,
         )  # fmt: skip
         self.role_lock = site_state.role_lock
+        settings = SettingsMerge(replica=replica, vault=vault, reviews=reviews)
+        self._overruling = overruling = Overruling(
+            runtime, connect=connect, settings=settings, reviews=reviews
+        )
         locator, self._refetcher = _chunk_search(runtime, data, connect)
         missing = MissingData(
             replica=replica,
@@ -78,16 +83,16 @@ class SiteReplication:
             data=data, worker=worker, invite=invite, site_state=site_state, capacity=capacity,
             raise_level=lambda level: administer(UpgradeFinish(level=level)),
             match_shards=growth.match, locator=locator, missing=missing, lacks_disks=lacks_disks,
+            receiving=overruling.receiving,
         )  # fmt: skip
         controls = Controls(
             replica=replica, follower=self.follower, announce=replica.note,
             status=lambda: administer(SiteStatus()),
         )  # fmt: skip
-        settings = SettingsMerge(replica=replica, vault=vault, reviews=reviews)
         self.source = Source(
             replica=replica, shards=all_shards, snapshots=snapshots, enrol=enrol,
             can_call=links.known, connect=connect, site_state=site_state, add_shards=growth.start,
-            take_keys=self.follower.take_volume_keys, review=settings.review_overruled,
+            take_keys=self.follower.take_volume_keys, meet=overruling.meet,
         )  # fmt: skip
         conflicts = Conflicts(replica=replica, resolve=runtime.paths.resolve, client=client)
         failover = Failover(
@@ -98,24 +103,22 @@ class SiteReplication:
         failback = Failback(
             replica=replica, connect=connect, snapshots=snapshots, jobs=jobs, client=client,
             site_state=site_state, conflicts=conflicts, take_keys=self.follower.take_volume_keys,
-            settings=settings, administer=administer, shards=shards,
+            settings=settings, administer=administer, shards=shards, meet=overruling.meet,
         )  # fmt: skip
         resolving = Resolving(replica=replica, snapshots=snapshots, jobs=jobs, client=client)
-        self.feature = self._declare(
-            worker, controls, conflicts, settings, failover, failback, resolving
-        )
+        self.feature = self._declare(worker, controls, conflicts, failover, failback, resolving)
 
     def _declare(
         self,
         worker: Worker,
         controls: Controls,
         conflicts: Conflicts,
-        settings: SettingsMerge,
         failover: Failover,
         failback: Failback,
         resolving: Resolving,
     ) -> Feature:
         return Feature(
+            tables=[INCIDENT],
             commands={
                 **failover.table,
                 **failback.table,
@@ -127,7 +130,7 @@ class SiteReplication:
                 **self.source.handlers,
                 **failover.handlers,
                 **failback.handlers,
-                **settings.handlers,
+                **self._overruling.handlers,
                 **self._refetcher.handlers,
             },
             jobs=[failback.kind, failback.plan_kind, resolving.kind],
@@ -136,6 +139,7 @@ class SiteReplication:
             workers=[
                 Duty(worker, self.follower.run, Scope.SECONDARY),
                 Duty(self.source.worker, self.source.watch, Scope.PRIMARY),
+                Duty(self._overruling.worker, self._overruling.watch, Scope.SECONDARY),
             ],
         )
 

@@ -3,12 +3,12 @@
 An entry that the old primary has removed is removed, and one that only it has changed is changed,
 because a change may have narrowed it. If both sites have changed an entry, neither version is known
 to be safe, so it is removed and listed. New entries are listed, except for an export that
-restricts some clients of a wider one.
+restricts some clients of a wider one: that is added, without the options that it relaxes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from hashlib import blake2b
 from ipaddress import ip_network
 from typing import Any
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api import smb
-from cfs.core.api.gateways import Export, Exports
+from cfs.core.api.gateways import Export
 from cfs.fs.root.access import rights
 from cfs.fs.root.runtime.tables import StoredTable
 from cfs.fs.root.sites.set_aside import SETTING, UnmergedChange
@@ -54,9 +54,13 @@ def merge(
             old = None if base is None else base.get(name)
             if new == now or (base is not None and new == old):
                 continue
-            if base is not None and old is now is None and _restricts(there[name], here.values()):
-                here[name] = there[name]
+            is_added = base is not None and old is now is None
+            if is_added and (limited := _restriction(there[name], here.values())):
+                here[name] = limited
                 carried.append(f"the {name}, which restricts a wider one, is added")
+                if limited != there[name]:
+                    fact = "only its restrictions are added, not the options that it relaxed"
+                    listed.append(unmerged(name, fact, kind.command))
             elif base is None or old is None or now is None:
                 fact = "lacked it" if new is None else "had other settings" if now else "had it"
                 listed.append(unmerged(name, f"the old primary {fact}", kind.command))
@@ -90,41 +94,32 @@ def list_differences(table: StoredTable[Any], theirs: Any, ours: Any) -> Iterato
                 yield unmerged(name, f"the old primary {fact}", kind.command)
 
 
-def exports_in_doubt(changed: Container[str], theirs: Exports, ours: Exports) -> list[str]:
-    """Name our exports that may admit the clients of one that the other site has `changed`.
-
-    These include the wider exports of the same directory, which apply in the absence of that one.
-    """
-    name_of = rights.NFS_EXPORTS.name_of
-    doubts = [e for e in ours.exports if name_of(e) in changed and e not in theirs.exports]
-    doubts += (
-        e
-        for e in theirs.exports
-        if name_of(e) in changed and e not in ours.exports and _restricts(e, ours.exports)
+def applying_export(one: Export, exports: Iterable[Export]) -> Export | None:
+    """Return the narrowest export of the same directory that has all the clients of `one`."""
+    clients = ip_network(one.network)
+    same = (
+        (ip_network(e.network), e) for e in exports if (e.path, e.volume) == (one.path, one.volume)
     )
-    return [name_of(e) for e in ours.exports if any(_covers(e, doubt) for doubt in doubts)]
+    wider = {net.prefixlen: e for net, e in same if clients[0] in net and clients[-1] in net}
+    return wider[max(wider)] if wider else None
 
 
-def _covers(wide: Export, narrow: Export) -> bool:
-    """Return whether an export is of the same directory as another, and has all its clients."""
-    network, clients = ip_network(wide.network), ip_network(narrow.network)
-    is_same = (wide.path, wide.volume) == (narrow.path, narrow.volume)
-    return is_same and clients[0] in network and clients[-1] in network
-
-
-def _restricts(new: object, entries: Iterable[Any]) -> bool:
-    """Return whether an entry is an export that grants no more than the one that it overrides."""
-    if not isinstance(new, Export):
-        return False
-    wider = {ip_network(e.network).prefixlen: e for e in entries if _covers(e, new)}
-    if not wider:
-        return False
-    old: Export = wider[max(wider)]
-    return (
-        new.read_only >= old.read_only
-        and new.insecure_ports <= old.insecure_ports
-        and _SQUASHES.index(new.squash) >= _SQUASHES.index(old.squash)
+def common_export(one: Export, other: Export) -> Export:
+    """Return an export with the stricter value of each option of two."""
+    return replace(
+        one,
+        read_only=one.read_only or other.read_only,
+        insecure_ports=one.insecure_ports and other.insecure_ports,
+        squash=max(one.squash, other.squash, key=_SQUASHES.index),
     )
+
+
+def _restriction(new: object, entries: Iterable[Any]) -> Export | None:
+    """Return a new export without its grants, unless it only relaxes the one that it overrides."""
+    if not isinstance(new, Export) or (old := applying_export(new, entries)) is None:
+        return None
+    limited = common_export(new, old)
+    return limited if limited == new or common_export(old, new) != old else None
 
 
 def digest(entry: object) -> bytes:

@@ -11,7 +11,7 @@ snapshots and the trash are only listed. `users_merge` handles S3 users and chan
 
 An old primary that has gone back differs from the baseline where it is merely outdated, so its
 settings are only compared (`SettingsMerge.compare`). If it was promoted after going back, its own
-baseline shows what it has changed since, and the primary suspends that until a review.
+baseline shows what it has withdrawn since (`overruling`).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from cfs.core import levels
 from cfs.core.api import root
 from cfs.core.api.methods import ROOT_KEYS, SITE_SETTINGS
 from cfs.core.api.s3 import Access, Bucket
-from cfs.core.api.site import GetSettings, Site, SiteSettings
+from cfs.core.api.site import GetSettings, Site
 from cfs.core.errors import NotFound
 from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME
 from cfs.core.kv import Reader
@@ -43,7 +43,6 @@ from cfs.fs.root.sites import rights_merge, users_merge
 from cfs.fs.root.sites.link import Link
 from cfs.fs.root.sites.set_aside import SETTING, UnmergedChange
 from cfs.fs.root.sites.volume_merge import list_removals, list_removed_here, state_of
-from cfs.net.handlers import Context, Handler, handles
 
 SECRET = "site-baseline"  # noqa: S105 - a name
 _UNREPLICATED = "the old primary's last changes were not replicated"
@@ -86,7 +85,6 @@ class SettingsMerge:
         self._reviews = reviews
         self._replica = replica
         self._vault = vault
-        self.handlers: Mapping[str, Handler] = handles(SITE_SETTINGS, self._export)
 
     async def remember(self, term: int) -> None:
         """Record the replicated settings as the baseline for a later failback.
@@ -170,74 +168,25 @@ class SettingsMerge:
         listed += list_records(_baseline(0, ours, shared), records, shared, with_volumes=False)
         return Outcome(ours, [f"the S3 key {key} stays revoked" for key in sorted(revoked)], listed)
 
-    async def review_overruled(self, link: Link, remote: Site, site: sites.SiteRecord) -> None:
-        """Do `review_differences` on meeting a site that is or was writable beside this one."""
-        # An older release has left no baseline of a forced failover, but only the snapshot.
-        await self.review_differences(link, remote, term=site.term, is_forced=bool(site.common))
-
-    async def review_differences(
-        self, link: Link, remote: Site, *, term: int, is_forced: bool = False
-    ) -> None:
-        """Ask for a review of the rights that `compare` would give back to the other site.
-
-        A forced failover to this site has asked for one already, unless the other site has had one
-        too. Otherwise that site was writable unknown to this one, as when it was reverted and then
-        promoted with a lower term. The review suspends what it has changed since that promotion.
-        """
-        changed = None
-        if remote.safe_failback:
-            changed = (await link.call(SITE_SETTINGS, GetSettings())).changed
-        if changed is None and (is_forced or self._load(term) is not None):
-            return
-        access, tables, _ = await _fetch(link, remote)
-        tables |= {s3.ACCESS: access, OIDC: access.oidc}
-        state, touched = self._replica.state, set(changed or ())
-        names: list[str] = []
-        for kind in (kind for kind in rights.ALL if kind.table in tables):
-            there = kind.entries(tables[kind.table])
-            here = kind.entries(kind.table.read(self._vault, state))
-            names += (name for name, entry in here.items() if there.get(name) != entry)
-        suspend = [name for name in names if name in touched]
-        if EXPORTS in tables:
-            exports = EXPORTS.read(self._vault, state)
-            suspend += rights_merge.exports_in_doubt(touched, tables[EXPORTS], exports)
-        reason = f"{remote.name} accepted changes that were not replicated (term {term})"
-        await self._reviews.require_once(reason, names, suspend)
-
     async def differing_keys(self, link: Link) -> list[int]:
         """Return the versions under which the sites have different volume keys."""
         reply: root.GetVolumeKeysReply = await link.call(ROOT_KEYS, root.GetVolumeKeys())
         own = self._vault.volume_keys(self._replica.state)
         return sorted(v for v, key in reply.keys.items() if own.get(v, key) != key)
 
-    async def _export(
-        self, _context: Context, _request: GetSettings, _payload: Any
-    ) -> SiteSettings:
-        state = await self._replica.read()
-        return SiteSettings(records=sites.shared(state), changed=self._changed(state))
-
-    def _changed(self, state: Reader) -> tuple[str, ...] | None:
-        """Return `SiteSettings.changed`. An overruled site no longer has its baseline's term."""
-        site = sites.read_site(state)
-        base = self._last_baseline() if site is not None and site.common else None
-        if base is None:
+    def last_digests(self) -> dict[str, bytes] | None:
+        """Return the digests of all access entries at the last forced promotion, if they exist."""
+        base = self._last()
+        if base is None or base.rights is None:
             return None
-        if base.rights is None:
-            return ()
-        digest = rights_merge.digest
-        before = base.rights | {rights.S3_BUCKETS.name_of(b): digest(b) for b in base.buckets}
-        now = {
-            name: digest(entry)
-            for kind in rights.ALL
-            for name, entry in kind.entries(kind.table.read(self._vault, state)).items()
-        }
-        return tuple(sorted({name for name, _ in before.items() ^ now.items()}))
+        buckets = rights.S3_BUCKETS.entries(base).items()
+        return base.rights | {name: rights_merge.digest(bucket) for name, bucket in buckets}
 
     def _load(self, term: int) -> Baseline | None:
-        baseline = self._last_baseline()
+        baseline = self._last()
         return baseline if baseline is not None and baseline.term == term else None
 
-    def _last_baseline(self) -> Baseline | None:
+    def _last(self) -> Baseline | None:
         try:
             packed = self._vault.unwrap_named(self._replica.state, SECRET)
         except NotFound:
@@ -256,17 +205,22 @@ class SettingsMerge:
         await self._replica.propose(commands.PutSecret(name=SECRET, blob=blob))
 
 
-async def _fetch(
-    link: Link, remote: Site
-) -> tuple[Access, dict[StoredTable[Any], Any], Records | None]:
-    """Read the old primary's S3 table, and the other tables and records that its release sends."""
+async def fetch_tables(link: Link) -> tuple[Access, dict[StoredTable[Any], Any]]:
+    """Read the other site's S3 table, and the other access tables that its release sends."""
     request = root.GetVolumeKeys(access=True, nfs=True, smb=True)
     reply: root.GetVolumeKeysReply = await link.call(ROOT_KEYS, request)
     sent: Tables = {EXPORTS: reply.nfs, SMB: reply.smb}
-    tables, records = {table: value for table, value in sent.items() if value is not None}, None
-    if remote.safe_failback:
-        records = (await link.call(SITE_SETTINGS, GetSettings())).records
-    return reply.access or Access(), tables, records
+    return reply.access or Access(), {t: value for t, value in sent.items() if value is not None}
+
+
+async def _fetch(
+    link: Link, remote: Site
+) -> tuple[Access, dict[StoredTable[Any], Any], Records | None]:
+    """Read the old primary's access tables, and its records if its release sends them."""
+    access, tables = await fetch_tables(link)
+    if not remote.safe_failback:
+        return access, tables, None
+    return access, tables, (await link.call(SITE_SETTINGS, GetSettings())).records
 
 
 def merge_access(

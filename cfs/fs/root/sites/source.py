@@ -21,7 +21,7 @@ from cfs.core.api.methods import SITE_FOLLOW, SITE_INTRODUCE, SITE_MOMENT, SITE_
 from cfs.core.errors import DeadlineExceeded, Refused, Retryable, Unavailable
 from cfs.core.kv import Reader
 from cfs.core.meta import commands as shard_commands
-from cfs.core.root import restore_hold, sites, volume_copies
+from cfs.core.root import restore_hold, restore_review, sites, volume_copies
 from cfs.core.root.commands import NoteRollback
 from cfs.core.root.records import get_counters
 from cfs.core.root.replication import is_paused, read_replication
@@ -62,13 +62,13 @@ class Source:
         site_state: SiteState,
         add_shards: Callable[[int], Awaitable[None]] | None = None,
         take_keys: Callable[[Link], Awaitable[object]] | None = None,
-        review: Callable[[Link, site.Site, SiteRecord], Awaitable[None]] | None = None,
+        meet: Callable[[Link, site.Site], Awaitable[None]] | None = None,
     ) -> None:
         """Build the dispatch table of the RPCs that the remote replication site calls.
 
         `enrol` enrols this site with the other one by its invitation, and `can_call` returns
         whether that has been done. `add_shards` is `ShardGrowth.start`, `take_keys` is
-        `Follower.take_volume_keys`, and `review` is `SettingsMerge.review_overruled`.
+        `Follower.take_volume_keys`, and `meet` is `Overruling.meet`.
         """
         self.worker = Worker("peer-watch", has_problem=True)
         self._replica = replica
@@ -77,7 +77,7 @@ class Source:
         self._enrol = enrol
         self._add_shards = add_shards
         self._take_keys = take_keys
-        self._review = review
+        self._meet = meet
         self._can_call = can_call
         self._connect = connect
         self._site_state = site_state
@@ -259,6 +259,7 @@ class Source:
         )
         if current is None:
             return unpaired
+        reviews = restore_review.delaying_handover(state)
         return msgspec.structs.replace(
             unpaired,
             role=current.role,
@@ -273,6 +274,8 @@ class Source:
             full=observed.full,
             trouble=observed.trouble,
             missing_bytes=observed.missing_bytes,
+            unreviewed=bool(reviews),
+            closes_policies=restore_review.POLICIES in reviews,
         )
 
     async def _yield(
@@ -292,6 +295,8 @@ class Source:
                 )
             if current is not None and (current.role != SiteRole.WRITES or current.opening):
                 raise Refused("this site is not the primary, so it has nothing to hand over")
+            if restore_review.delaying_handover(self._replica.state):  # a review is not replicated
+                raise Refused(restore_review.handover_refusal(self._replica.cluster().name))
             record = SiteRecord(
                 role=SiteRole.FOLLOWS,
                 peer=peer,
@@ -363,11 +368,9 @@ class Source:
                 await self._stop(current.term, remote)
                 return
             # A new secondary without a record also reports WRITES, but not `safe_failback`.
-            is_rival = remote.role != SiteRole.FOLLOWS and remote.safe_failback
-            if is_rival and remote.role != seen and self._review is not None:
-                await self._replica.read()  # the roles may have changed during the call
-                if (record := self._site_state.record) and self._is_primary(current.term):
-                    await self._review(link, remote, record)
+            is_due = remote.role == SiteRole.WRITES or remote.role != seen
+            if is_due and remote.safe_failback and self._meet and self._is_primary(current.term):
+                await self._meet(link, remote)
             seen = remote.role
             if remote.role == SiteRole.FOLLOWS and self._add_shards is not None:
                 # A former primary may have added shards that it never replicated.

@@ -19,7 +19,7 @@ keys_retired leader maintenance_ended maintenance_started metadata_gone_back mor
 node_changed node_removed node_state processes_set profile_set promoted promoted_alone
 replicas_placed replication_begun replication_limited replication_paused replication_resumed
 restore_aborted revoked setting_set shards_added site_forgotten space_released volume_added
-volume_keys_rotated volume_removed
+volume_keys_rotated volume_removed more_withdrawn right_withdrawn
 """
 
 

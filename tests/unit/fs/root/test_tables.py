@@ -32,6 +32,7 @@ from cfs.fs.root.provisioning import attachments, grants
 from cfs.fs.root.reports import stored
 from cfs.fs.root.runtime.tables import Stored
 from cfs.fs.root.runtime.vault import Vault
+from cfs.fs.root.sites import overruling
 from cfs.fs.root.storage.segments import retained
 from cfs.fs.root.storage.tier import settings as tier_settings
 from tests.unit.fs.root.fakes import SeededEntropy
@@ -65,6 +66,9 @@ VALUES = {
     "sign-outs": sign_outs.SignOuts(
         entries=(sign_outs.SignOut(user="u", session_id=b"s", began_ms=1, expires_ms=2),),
         began_ms=3,
+    ),
+    "site-overruled": overruling.Incident(
+        term=3, promoted_ms=4, changes={"n": b"d"}, has_stopped=True, closes_policies=True
     ),
     "seal": Seal(key=b"k", term=2),
     "targets": [targets.Target(name="t", url="u", secret="s", volumes={"v": 1}, token="b", ca="c")],
@@ -134,6 +138,7 @@ TABLES = {
         origins.ORIGINS,
         seals.SEAL,
         sign_outs.SIGN_OUTS,
+        overruling.INCIDENT,
         targets.TARGETS,
         subscriptions.SUBSCRIPTIONS,
         oidc.OIDC,

@@ -61,6 +61,8 @@ class Replication(msgspec.Struct, frozen=True, kw_only=True):
     """
     peer_period_s: float = 0
     """At a primary: the secondary's period, which sets the pace; 0 if it is unknown."""
+    peer_diverged: bool = False
+    """At a primary: whether the other site reports unmerged changes."""
 
     @property
     def secondary(self) -> str:
@@ -70,7 +72,7 @@ class Replication(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def failback_due(self) -> bool:
         """Whether a failover has left the old primary with unmerged changes."""
-        return self.site.role == SiteRole.ASIDE or bool(self.site.common)
+        return self.site.role == SiteRole.ASIDE or bool(self.site.common) or self.peer_diverged
 
 
 def assess(kv: Reader, name: str, now_ms: int, observed: Observed) -> Replication | None:
@@ -95,6 +97,9 @@ def assess(kv: Reader, name: str, now_ms: int, observed: Observed) -> Replicatio
         missing_bytes=secondary.missing_bytes if secondary is not None else 0,
         evicted=site.role == SiteRole.FOLLOWS and 0 < site.moment == own.evicted_moment,
         peer_period_s=observed.peer_period_s if site.role == SiteRole.WRITES else 0,
+        peer_diverged=site.role == SiteRole.WRITES
+        and peer is not None
+        and peer.role == SiteRole.ASIDE,
     )
 
 

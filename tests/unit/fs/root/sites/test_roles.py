@@ -127,6 +127,7 @@ class Site:
             take_keys=None,
             administer=None,
             shards=None,
+            meet=None,
         )  # type: ignore[arg-type]
         self.jobs.kind = self.failback.kind
         self.site_state = site_state
