@@ -80,8 +80,8 @@ def _lines(report: Report) -> Iterator[str]:
         yield "there are more: the mount's log lists them all"
     if report["saved_in"]:
         yield (
-            f"lost files and data are saved in {report['saved_in']}: "
-            "as its owner, recover them from the archives, and then delete those"
+            f"{report['saved_in']} holds archives of lost files: "
+            "as its owner, recover the files, and then delete the archives"
         )
     if report["save_failure"]:
         yield f"some lost files could not be saved: {report['save_failure']}"

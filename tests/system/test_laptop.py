@@ -211,5 +211,5 @@ def test_a_tree_that_was_moved_in_behind_a_conflict_is_saved(cluster, laptop, tm
         run("tar", "--backup=numbered", "-xf", archive, "-C", extracted)
     saved = [tree(top) for top in extracted.glob("*/files/home/ann/thesis")]
     assert {path: entry for one in saved for path, entry in one.items()} == expected
-    assert f"are saved in {archives}" in cfs("explain", here, *admin, check=False).stdout
+    assert f"{archives} holds archives" in cfs("explain", here, *admin, check=False).stdout
     cfs("admin", "set", "lock_grace_s", 45, *admin)

@@ -24,6 +24,16 @@ for number in itertools.count():
     except OSError as error:
         sys.exit(error.errno)
 """
+MAPPER = """
+import mmap, os, sys
+file = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT)
+os.write(file, b"original")
+os.fsync(file)
+mapping = mmap.mmap(file, 8)
+mapping[:] = b"changed!"
+print("up", flush=True)
+sys.stdin.read()
+"""
 
 
 @pytest.fixture
@@ -83,6 +93,31 @@ def test_forced_unmount_names_lost_files(client, stopped, strand):
     assert done.returncode == 1, done
     assert f"Discarded: 12 B of 1 file ({point}/of {point.parent.name}/file)" in done.stderr
     assert processes.running(directory) is None
+    assert b"written late" in saved_files(directory)
+
+
+def saved_files(directory):
+    """Return the contents of the files in a client's archives."""
+    archives = sorted(directory.glob("lost+found/*"))
+    return [run("tar", "-xOf", archive).stdout.encode() for archive in archives]
+
+
+@pytest.mark.parametrize("is_reachable", [True, False])
+def test_forced_unmount_stores_or_saves_a_changed_mapping(cluster, client, stopped, is_reachable):
+    (point, directory), (stop, resume) = client, stopped
+    name = f"mapped {is_reachable}"
+    with subprocess.Popen(
+        [sys.executable, "-c", MAPPER, point / name], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as program:
+        assert program.stdout.readline()
+        if not is_reachable:
+            stop()
+        done = cfs("umount", "--force", point, check=False)
+        resume()
+    assert done.returncode == (not is_reachable), done
+    assert saved_files(directory) == ([] if is_reachable else [b"changed!"])
+    if is_reachable:
+        assert (cluster.mount / name).read_bytes() == b"changed!"
 
 
 def test_a_silent_cluster_gets_everything_once_it_answers(cluster, client, stopped, strand):

@@ -24,7 +24,14 @@ from cfs.fs.gateway.fuse.attachment import abort, detach
 from cfs.fs.gateway.fuse.kernel.signals import is_killed
 from cfs.fs.gateway.fuse.loss_queries import saved_in
 from cfs.fs.gateway.fuse.mount_table import KIND, Mount, mount_at, mounts, resolved
-from cfs.fs.gateway.unstored_query import GIVE_UP, REPORT_AT_ONCE, Unstored, query_unstored
+from cfs.fs.gateway.unstored_query import (
+    GIVE_UP,
+    REPORT_AT_ONCE,
+    SAVE,
+    TAKE_PAGES,
+    Unstored,
+    query_unstored,
+)
 from cfs.fs.gateway.upload_meter import Progress
 from cfs.fs.node import processes
 from cfs.fs.node.daemons import Daemon, daemons, is_connected, keeper_of, was_revived
@@ -103,6 +110,7 @@ def unmount(
         _detach(mountpoint, point, lazily=lazy or force or disconnect)
         return
     client = serving[0].directory if serving else user_table.client_of(str(point))
+    cached = _take_pages(serving) if force and mount is not None else 0
     if mount is not None and disconnect and mount.kind == KIND:
         _disconnect(mountpoint, point, serving)
     elif mount is not None:
@@ -110,15 +118,33 @@ def unmount(
     if not serving:
         _check_earlier_exit(mountpoint, client)
     for daemon in serving:
-        try:
-            if force:
-                _end_by_force(mountpoint, daemon)
-            elif not _wait_until_stored(mountpoint, daemon, STALL_TIMEOUT_S, lazy=lazy):
-                raise DeadlineExceeded(_timeout_message(mountpoint, daemon))
-            _check_exit(mountpoint, daemon)
-        finally:
-            if saved := saved_in(daemon.directory):
-                typer.echo(f"lost files and data are saved in {saved}", err=True)
+        _wait_for_end(mountpoint, daemon, force=force, lazy=lazy)
+    if cached:
+        raise CfsError(
+            f"{mountpoint} is unmounted, but the kernel did not pass on its cached writes; "
+            f"check the files that were open for writing ({cached})"
+        )
+
+
+def _wait_for_end(mountpoint: Path, daemon: Daemon, *, force: bool, lazy: bool) -> None:
+    try:
+        if force:
+            _end_by_force(mountpoint, daemon)
+        elif not _wait_until_stored(mountpoint, daemon, STALL_TIMEOUT_S, lazy=lazy):
+            raise DeadlineExceeded(_timeout_message(mountpoint, daemon))
+        _check_exit(mountpoint, daemon)
+    finally:
+        if saved := saved_in(daemon.directory):
+            typer.echo(f"{saved} holds archives of lost files", err=True)
+
+
+def _take_pages(serving: list[Daemon]) -> int:
+    """Have the kernel's dirty pages passed on; return the number of files that may still have any.
+
+    The kernel discards them when the connection is aborted.
+    """
+    reports = (query_unstored(daemon.directory, TAKE_PAGES) for daemon in serving)
+    return sum(report.cached for report in reports if report is not None)
 
 
 def await_revival(mountpoint: Path, timeout_s: float = REVIVAL_S) -> None:
@@ -253,6 +279,8 @@ def _state(unstored: Unstored, mountpoint: Path) -> str:
         why = f"The cluster cannot be reached ({unstored.cause})."
     else:
         why = "The cluster is reachable; check its health with 'cfs status'."
+    if not unstored and unstored.cached:
+        return f"{why} Open files may have cached writes, which 'cfs umount --force' discards."
     if not unstored:
         return f"{why} Everything written is stored; 'cfs umount --force {mountpoint}' unmounts."
     later = "" if unstored.refused else " It is stored once the cluster accepts it;"
@@ -413,7 +441,12 @@ def _end_by_force(mountpoint: Path, daemon: Daemon) -> None:
     _wait_until_stored(mountpoint, daemon, FORCED_S)
     if not processes.alive(daemon.pid):
         return
-    unstored = query_unstored(daemon.directory, GIVE_UP)
+    unstored = query_unstored(daemon.directory, REPORT_AT_ONCE)
+    if unstored is not None:
+        query_unstored(daemon.directory, SAVE)
+        unstored = query_unstored(daemon.directory, GIVE_UP)
+    if unstored is None and not processes.alive(daemon.pid):
+        return
     deadline = time.monotonic() + FORCED_S
     while processes.alive(daemon.pid):
         if unstored is None or time.monotonic() > deadline:
@@ -426,8 +459,10 @@ def _end_by_force(mountpoint: Path, daemon: Daemon) -> None:
             f"could not list the affected files; see {daemon.directory / 'log'}"
         )
     if unstored:
+        unsaved = f". No complete copy was saved: {unstored.save_failure}"
         raise CfsError(
             f"{mountpoint} is unmounted. Discarded: {describe_unstored(unstored, mountpoint)}"
+            + unsaved * bool(unstored.save_failure)
         )
 
 

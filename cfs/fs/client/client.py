@@ -143,7 +143,7 @@ class Client:
             self.inodes, self.session, self.leases, self.replies, self.limits, self.queue.in_flight
         )
         self.ownership = Ownership(
-            recovery_log=self.recovery_log, ledger=self.ledger,
+            recovery_log=self.recovery_log, ledger=self.ledger, queue=self.queue,
             inodes=self.inodes, leases=self.leases, session=self.session, cache=self.cache,
             replies=self.replies, buffer=self.buffer, limits=self.limits,
         )  # fmt: skip
@@ -291,6 +291,7 @@ class Client:
         """
         timeout_s = self.limits.timeout_s if timeout_s is None else timeout_s
         error: CfsError | None = None
+        salvage = self.ownership.salvage
         async with trio.open_nursery() as nursery:
 
             async def give_up() -> None:
@@ -298,6 +299,8 @@ class Client:
                 nursery.cancel_scope.cancel()
 
             nursery.start_soon(give_up)
+            if salvage.shelter is not None:
+                nursery.start_soon(salvage.take_precaution)
             error = await self._store_all(trio.current_time() + timeout_s)
             await self.access_times.send(trio.current_time() + CLOSE_TIMEOUT_S)
             await self.session.end()
@@ -310,6 +313,7 @@ class Client:
         if error is not None:
             LOG.error("close_with_losses", bytes=self.buffer.used, lost=lost, error=str(error))
             raise error
+        await salvage.end_precaution()
 
     async def _store_all(self, deadline: float) -> CfsError | None:
         """Commit all changes, retrying transient errors until `deadline`; return any error."""

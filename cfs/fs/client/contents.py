@@ -18,7 +18,7 @@ import trio
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Caller, Lease
-from cfs.core.errors import FsError
+from cfs.core.errors import CfsError, FsError
 from cfs.core.ids import Ino, shard_of
 from cfs.core.meta import access, protection
 from cfs.core.meta.files import SIZE_MAX
@@ -400,7 +400,7 @@ class Contents:
             await self.client.writeback.flush_all(self.client.deadline())
             await self.sync_names()
             self.client.ledger.check_sync()
-        except FsError:
+        except CfsError:
             await self.client.ownership.salvage.flush()
             raise
 

@@ -24,7 +24,10 @@ from cfs.fs.gateway.unstored_query import (
     GIVE_UP,
     REPLY_TIMEOUT_S,
     REPORT_AT_ONCE,
+    SAVE,
+    SAVE_TIMEOUT_S,
     SOCKET,
+    TAKE_PAGES,
     Unstored,
     reachable,
 )
@@ -41,6 +44,8 @@ NAMES_MAX = 200_000
 """Maximum number of cached directory entries searched for the paths of dirty files."""
 PROBE_S = 3.0
 """Timeout for checking whether the cluster is reachable."""
+PAGES_S = 10.0
+"""How long the kernel may take to pass on its dirty pages; less than `REPLY_TIMEOUT_S`."""
 
 
 def unstored(client: Client, root: int, failure: CfsError | None = None) -> Unstored:
@@ -53,6 +58,7 @@ def unstored(client: Client, root: int, failure: CfsError | None = None) -> Unst
     sizes = [f.dirty.size + (f.flushing.size if f.flushing is not None else 0) for f in files]
     named = [file.ino for file in files[:FILES_MAX]]
     paths = _paths(client, root, set(named))
+    salvage = client.ownership.salvage
     return Unstored(
         size=sum(sizes),
         files=tuple(paths.get(ino, b"inode %d" % ino) for ino in named),
@@ -64,6 +70,8 @@ def unstored(client: Client, root: int, failure: CfsError | None = None) -> Unst
         cause="" if failure is None else str(failure),
         refused=failure is not None and failure.is_turned_away,
         io_errors=client.io_errors,
+        cached=0 if salvage.pages is None else len(salvage.pages.maybe_dirty()),
+        save_failure=salvage.failure,
     )
 
 
@@ -109,16 +117,27 @@ class UnstoredServer:
             task_status.started()
             while True:
                 connection, _ = await listening.accept()
-                with connection, trio.move_on_after(REPLY_TIMEOUT_S):
+                with connection, trio.move_on_after(REPLY_TIMEOUT_S) as scope:
                     try:
-                        await self._answer(connection)
+                        await self._answer(connection, scope)
                     except OSError as error:
                         LOG.info("unstored_not_told", error=str(error))
 
-    async def _answer(self, connection: trio.socket.SocketType) -> None:
-        command = await connection.recv(1)
-        failure = None if command == REPORT_AT_ONCE else await self._failure()
+    async def _answer(self, connection: trio.socket.SocketType, scope: trio.CancelScope) -> None:
+        command, salvage = await connection.recv(1), self._client.ownership.salvage
+        has_pages, failure = False, None
+        if command == SAVE:
+            scope.deadline += SAVE_TIMEOUT_S
+            await salvage.save_all()
+        elif command == TAKE_PAGES and salvage.pages is not None:
+            with trio.move_on_after(PAGES_S):
+                await salvage.pages.surrender()
+                has_pages = True
+        elif command != REPORT_AT_ONCE:
+            failure = await self._failure()
         report = unstored(self._client, self._root, failure)
+        if has_pages:
+            report = msgspec.structs.replace(report, cached=0)
         if report:
             report = msgspec.structs.replace(report, sent_bytes=self._sent.read())
         view = memoryview(msgspec.msgpack.encode(report))

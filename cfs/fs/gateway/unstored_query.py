@@ -1,7 +1,8 @@
 """Asks a mount daemon for its uncommitted changes. It imports little; `unstored` is the server.
 
 command   one byte: `?` report; `=` report without calling the cluster; `!` report, then exit
-          without storing
+          without storing; `+` take over the kernel's dirty pages, then as `=`; `s` save a local
+          copy of all that is unstored, then as `=`
 daemon    `Unstored` in msgpack, then the end of the stream
 """
 
@@ -16,7 +17,9 @@ from pathlib import Path
 import msgspec
 
 SOCKET = "unstored.sock"
-REPORT, REPORT_AT_ONCE, GIVE_UP = b"?", b"=", b"!"
+REPORT, REPORT_AT_ONCE, GIVE_UP, TAKE_PAGES, SAVE = b"?", b"=", b"!", b"+", b"s"
+SAVE_TIMEOUT_S = 300.0
+"""How long the local disk may take for `SAVE`; 64 MiB need that long at 220 kB/s."""
 REPLY_TIMEOUT_S = 15.0
 """How long a command waits for a reply from the mount daemon, which may be busy."""
 
@@ -40,6 +43,10 @@ class Unstored(msgspec.Struct, frozen=True, kw_only=True):
     """The requests that this daemon has failed with EIO or ETIMEDOUT."""
     sent_bytes: int = 0
     """A total that grows while the daemon sends; see `upload_meter`."""
+    cached: int = 0
+    """The number of open files of which the kernel may have dirty pages, which are not counted."""
+    save_failure: str = ""
+    """Why some lost files were not saved."""
 
     def __bool__(self) -> bool:
         return bool(self.count or self.changes)
@@ -49,7 +56,7 @@ def query_unstored(directory: Path, command: bytes = REPORT) -> Unstored | None:
     """Query a mount daemon for its uncommitted changes; None if it does not respond."""
     try:
         with socket.socket(socket.AF_UNIX) as connection:
-            connection.settimeout(REPLY_TIMEOUT_S)
+            connection.settimeout(SAVE_TIMEOUT_S if command == SAVE else REPLY_TIMEOUT_S)
             with reachable(directory, SOCKET) as short:
                 connection.connect(short)
             connection.sendall(command)

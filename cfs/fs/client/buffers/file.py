@@ -118,6 +118,7 @@ class File:
         "opens",
         "pinned",
         "protection",
+        "salvaged_ns",
         "set_ids",
         "size",
         "storage_class",
@@ -154,8 +155,11 @@ class File:
         """The mandates under which a gateway has written the uncommitted data."""
         self.set_ids: tuple[int, ...] = ()
         """The privileges that running the file gave, when this client last had its lease."""
-        self.size = self.mtime_ns = self.written_ns = 0
-        """`written_ns` is the time of the last local write; `mtime_ns` may have been set since."""
+        self.size = self.mtime_ns = self.written_ns = self.salvaged_ns = 0
+        """`written_ns` is the time of the last local write; `mtime_ns` may have been set since.
+
+        `salvaged_ns` is its value when `salvage` last copied the data.
+        """
         self.base_version = self.base_size = 0
         """The file's committed data version and size, valid under the WRITE lease."""
         self.charged = 0

@@ -30,6 +30,7 @@ from cfs.fs.client.buffers.salvage import Salvage
 from cfs.fs.client.buffers.split_append import SplitAppends
 from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.inodes.inode import Inode, Inodes
+from cfs.fs.client.leases.queue import Queue
 from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.leases.states import Leases
 from cfs.fs.client.limits import Limits
@@ -76,6 +77,7 @@ class Ownership:
         limits: Limits,
         recovery_log: RecoveryLog,
         ledger: Ledger,
+        queue: Queue,
     ) -> None:
         self.inodes = inodes
         self.files: OrderedDict[File, None] = OrderedDict()
@@ -84,7 +86,7 @@ class Ownership:
         """A superset of the files with a WRITE lease."""
         self.recovery_log = recovery_log
         self.losses = Losses(ledger, inodes)
-        self.salvage = Salvage(self.losses, inodes)
+        self.salvage = Salvage(self.losses, inodes, queue)
         self.unclean: dict[File, None] = {}
         """Files that may have uncommitted data."""
         self.closed: dict[File, float] = {}

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 import stat
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -22,12 +23,17 @@ from cfs.fs.client.buffers.dirty import RUN_COST, Dirty
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.losses import Losses, Route
 from cfs.fs.client.inodes.inode import Inode, Inodes
+from cfs.fs.client.leases.queue import Queue
+from cfs.fs.client.shards.dependencies import describe
+from cfs.fs.client.shards.lane import PendingOp
 from cfs.net.log import LOG
 
 GATHER_S = 3.0
 """How long the losses of one outage are gathered, so that they are saved together."""
 NAMES_S = 60.0
 """How long after the last loss its names are kept, for data whose refusal comes later."""
+CLOSING_S = 30.0
+"""When a closing client saves all that is unstored; at a shutdown, systemd kills it after 90 s."""
 UNSAVED_BYTES_MAX = 256 << 20
 """Bounds the memory if the local disk hangs. One outage loses at most the dirty data, 64 MiB."""
 
@@ -41,6 +47,8 @@ class Salvaged(NamedTuple):
     size: int
     data: Dirty
     route: Route = ()
+    cut_to: int | None = None
+    """The smallest size to which a lost operation has truncated the file."""
 
 
 class Shelter(Protocol):
@@ -50,20 +58,37 @@ class Shelter(Protocol):
         """Save items durably in a new file, and return its path."""
         ...
 
+    def remove(self, path: Path) -> None:
+        """Remove such a file."""
+        ...
+
     def location(self) -> Path | None:
         """Return the directory of those files, if it holds any."""
         ...
 
 
+class Pages(Protocol):
+    """The interface of `page_writes.PageWrites`, which documents it."""
+
+    def maybe_dirty(self) -> list[int]: ...
+    async def surrender(self) -> None: ...
+
+
 class Salvage:
     """One client's lost files, until they are saved."""
 
-    def __init__(self, losses: Losses, inodes: Inodes) -> None:
+    def __init__(self, losses: Losses, inodes: Inodes, queue: Queue) -> None:
         self.shelter: Shelter | None = None
+        self.pages: Pages | None = None
         self.failure = ""
         """The latest reason why lost files were not saved."""
         self._losses = losses
         self._inodes = inodes
+        self._queue = queue
+        self._unconfirmed: set[PendingOp] = set()
+        """The queued operations that `save_all` has taken."""
+        self._precaution: Path | None = None
+        self._cuts: dict[int, int] = {}
         self._items: list[Salvaged] = []
         self._names: dict[int, list[tuple[int, bytes]]] = {}
         """The directories and names of the inodes that the recent losses concern."""
@@ -88,13 +113,19 @@ class Salvage:
                 self._rename(op.ino, (op.parent, op.name), (op.new_parent, op.new_name))
                 if op.replaces > 0:
                     self._rename(op.replaces, (op.new_parent, op.new_name), None)
+            case meta.SetAttr(size=int(size)):
+                self._cuts[op.ino] = min(size, self._cuts.get(op.ino, size))
+                self._learn_names(op.ino)
 
     def keep_data(self, file: File) -> None:
-        """Copy a file's uncommitted data, unless this client has removed the file."""
+        """Copy a file's uncommitted data, unless that is done or this client has removed it."""
         file.end_intake()
         attr = file.inode.own_attr
         if self.shelter is None or not file.unclean or (attr is not None and not attr.nlink):
             return
+        if file.salvaged_ns == file.written_ns:
+            return
+        file.salvaged_ns = file.written_ns
         data = Dirty()
         for offset, piece in file.overlay_pieces(0, file.size):
             data.write(offset, piece)
@@ -108,42 +139,66 @@ class Salvage:
                 with trio.move_on_after(NAMES_S if self._names else math.inf):
                     await self._changed.wait()
                 if not self._changed.is_set():
-                    self._names.clear()
+                    self._names, self._cuts = {}, {}
                     continue
                 await trio.sleep(GATHER_S)
                 self._changed = trio.Event()
                 await self.flush()
         finally:
-            for inode in list(self._inodes.values()):
-                if inode.file is not None:
-                    self.keep_data(inode.file)
-                if inode.local_only:
-                    self._keep_new(inode)
             with trio.CancelScope(shield=True):
-                await self.flush()
+                await self.save_all()
 
-    async def flush(self) -> None:
-        """Return when the files that were lost before the call have been saved."""
+    async def save_all(self) -> Path | None:
+        """Save all that is unstored, because the process may end. Returns as `flush`."""
+        if self.shelter is None:
+            return None
+        for waiting in self._queue.unconfirmed():
+            if waiting not in self._unconfirmed:
+                self._unconfirmed.add(waiting)
+                LOG.error("operation_unconfirmed", what=describe(waiting.op))
+                self.operation_lost(waiting.op)
+        for inode in list(self._inodes.values()):
+            if inode.file is not None:
+                self.keep_data(inode.file)
+        return await self.flush()
+
+    async def take_precaution(self) -> None:
+        """Save all that a closing client has not stored after `CLOSING_S`."""
+        await trio.sleep(CLOSING_S)
+        with trio.CancelScope(shield=True):
+            self._precaution = await self.save_all()
+
+    async def end_precaution(self) -> None:
+        """Remove that copy. Call it only if the client has stored everything, and lost nothing."""
+        if self.shelter is not None and self._precaution is not None:
+            with suppress(OSError):
+                await trio.to_thread.run_sync(self.shelter.remove, self._precaution)
+
+    async def flush(self) -> Path | None:
+        """Save the files that were lost before the call; return the new file's path, if any."""
         if self.shelter is None or not self._bytes:
-            return
+            return None
+        path = None
         async with self._saving:
-            items = [item._replace(route=self._route(item.ino)) for item in self._items]
-            if not items:
-                return
-            self._items = []
+            taken, self._items = self._items, []
+            items = [
+                i._replace(route=self._route(i.ino), cut_to=self._cuts.get(i.ino)) for i in taken
+            ]
             try:
-                with trio.CancelScope(shield=True):
-                    path = await trio.to_thread.run_sync(self.shelter.save, items)
+                if items:
+                    with trio.CancelScope(shield=True):
+                        path = await trio.to_thread.run_sync(self.shelter.save, items)
+                    LOG.warning("lost_files_saved", count=len(items), path=str(path))
             except OSError as error:
                 self._fail(len(items), str(error))
-            else:
-                LOG.warning("lost_files_saved", count=len(items), path=str(path))
             self._bytes -= sum(map(_cost, items))
+        return path
 
     def _keep_new(self, inode: Inode) -> None:
-        """Keep an inode that was never created, unless `keep_data` will take it."""
         attr, file = inode.own_attr, inode.file
-        if attr is not None and attr.nlink and not (file is not None and file.unclean):
+        if file is not None and file.unclean:
+            self.keep_data(file)
+        elif attr is not None and attr.nlink:
             self._add(Salvaged(inode.ino, attr, attr.size * stat.S_ISREG(attr.mode), Dirty()))
 
     def _add(self, item: Salvaged) -> None:
@@ -155,7 +210,7 @@ class Salvage:
         self._bytes += _cost(item)
 
     def _fail(self, count: int, reason: str) -> None:
-        self.failure = reason
+        self.failure = reason.encode(errors="backslashreplace").decode()
         LOG.error("lost_files_not_saved", count=count, error=reason)
 
     def _rename(

@@ -308,6 +308,11 @@ class Queue:
         """Wait for the operations that a program has queued so far. Raises DeadlineExceeded."""
         await self.wait_for(self.newest_of.get(program), deadline)
 
+    def unconfirmed(self) -> list[PendingOp]:
+        """Return the queued operations that are not known to be durable, in order."""
+        pending = self._lane.pending() if self._lane is not None else ()
+        return [waiting for waiting in pending if waiting.inos and not waiting.is_durable]
+
     def concerns(self, ino: int) -> bool:
         """Return whether an inode has queued metadata operations."""
         return self._pending(ino) is not None

@@ -463,8 +463,12 @@ class Lane:
         if interrupts:
             self._interrupt()
 
+    def pending(self) -> list[PendingOp]:
+        """Return the operations that have no result yet, in order."""
+        return [w for w in chain(self._in_flight, self._queue) if not w.done.is_set()]
+
     def _mark_failed(self, refusal: Callable[[PendingOp], CfsError | None]) -> None:
-        pending = [w for w in chain(self._in_flight, self._queue) if not w.done.is_set()]
+        pending = self.pending()
         for index, waiting in enumerate(pending):
             if waiting.is_durable:
                 continue

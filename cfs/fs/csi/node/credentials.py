@@ -16,7 +16,8 @@ from pathlib import Path
 from cfs.core.errors import CfsError
 from cfs.fs.csi.node import errands
 from cfs.fs.csi.node.state import Lock, VolumeState
-from cfs.fs.disk.whole import move_directory
+from cfs.fs.disk.whole import make_directory, move_directory
+from cfs.fs.gateway.fuse.loss_queries import LOST_FOUND, saved_in
 from cfs.fs.gateway.unstored_query import query_unstored
 from cfs.net.log import LOG
 
@@ -86,6 +87,7 @@ class Credentials:
         self.is_obsolete = self._is_conclusive = False
         with volume.wait_for(Lock.IDENTITIES):
             if self._prepare(doubt):
+                _keep_lost_files(volume)
                 with contextlib.suppress(FileNotFoundError):
                     shutil.rmtree(volume.former)
                 with contextlib.suppress(FileNotFoundError):
@@ -121,3 +123,11 @@ class Credentials:
         with contextlib.suppress(OSError):
             return Path(self._token_file).read_bytes()
         return b""
+
+
+def _keep_lost_files(volume: VolumeState) -> None:
+    """Move the archives of lost files out of a client directory that is about to be replaced."""
+    if (saved := saved_in(volume.client)) is not None:
+        make_directory(kept := volume.path / LOST_FOUND)
+        move_directory(saved, target := kept / max(saved.iterdir()).stem)
+        LOG.warning("lost_files_moved", volume=volume.name, path=str(target))

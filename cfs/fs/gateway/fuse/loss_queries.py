@@ -19,7 +19,7 @@ def saved_in(client_directory: Path) -> Path | None:
     """Return a client's directory of lost files, if it holds any and can be read."""
     directory = client_directory / LOST_FOUND
     try:
-        return directory if any(directory.glob("*.tar")) else None
+        return directory if any(directory.glob("*.tar*")) else None
     except OSError:
         return None
 

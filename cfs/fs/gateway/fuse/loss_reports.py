@@ -87,6 +87,6 @@ async def report_losses(
         programs=programs,
         has_more=len(found) > FILES_MAX or len(ledger.stopped) > PROGRAMS_MAX,
         saved_in=os.fsencode(saved_in or ""),
-        save_failure=salvage.failure.encode(errors="backslashreplace").decode(),
+        save_failure=salvage.failure,
     )
     return msgspec.msgpack.encode(report)

@@ -1,13 +1,15 @@
 """Saves the files that a mount has lost as tar archives in `lost+found` of its client directory.
 
 An archive keeps owners, modes and symbolic links without the daemon creating or following any. It
-is readable only by the daemon's user, appears when it is complete, and is never changed or deleted.
+is readable only by the daemon's user, appears when it is complete, and is never changed.
 
 | Member | Contents |
 |---|---|
 | `TIME/files/PATH` | a whole file, a directory, a symbolic link or a FIFO |
 | `TIME/parts/PATH/at-OFFSET` | a range of a file; its other bytes are in the cluster, or holes |
 | `TIME/parts/PATH/size-BYTES` | nothing; its name gives the size of that file |
+| `TIME/parts/PATH/inode-NUMBER` | nothing; the file may have another name in the cluster |
+| `TIME/parts/PATH/cut-BYTES` | nothing; the file was truncated to that size before the writes |
 
 `TIME` is the archive's name. tar would otherwise follow a link from one archive for the next one.
 A path starts at the mount's root, or with `inode-NUMBER` where the mount no longer knows the names.
@@ -26,11 +28,13 @@ from typing import BinaryIO
 
 from cfs.fs.client.buffers.dirty import Buffer
 from cfs.fs.client.buffers.salvage import Salvaged
-from cfs.fs.disk.whole import make_directory, replacing
+from cfs.fs.disk.whole import make_directory, remove_file, replacing
 from cfs.fs.gateway.fuse.loss_queries import LOST_FOUND, saved_in
 
 RESERVE_BYTES = 256 << 20
 """The free space that archives leave to the logs and to the other nodes on that disk."""
+PATH_BYTES_MAX = 3000
+"""A longer path is shortened, because tar cannot extract one of 4,096 bytes."""
 _TYPES = {
     stat.S_IFDIR: tarfile.DIRTYPE,
     stat.S_IFLNK: tarfile.SYMTYPE,
@@ -59,6 +63,10 @@ class LostFound:
             archive.write(bytes(2 * tarfile.BLOCKSIZE))
         return path
 
+    def remove(self, path: Path) -> None:
+        """Remove an archive whose files have been stored after all."""
+        remove_file(path)
+
     def location(self) -> Path | None:
         """Return the directory of the archives, if it holds any."""
         return saved_in(self._directory.parent)
@@ -74,14 +82,19 @@ class LostFound:
     def _members(self, item: Salvaged) -> Iterator[tuple[str, bytes | Buffer]]:
         if item.attr is not None and stat.S_IFMT(item.attr.mode) not in _TYPES:
             return
-        top = item.route[0][0] if item.route else item.ino
-        names = [os.fsdecode(name) for _, name in item.route]
+        is_long = sum(len(name) + 1 for _, name in item.route) > PATH_BYTES_MAX
+        route = item.route[-1:] if is_long else item.route
+        top = route[0][0] if route else item.ino
+        names = [os.fsdecode(name) for _, name in route]
         path = "/".join(names if top == self._root else [f"inode-{top}", *names])
         ranges = item.data.joined()
         if item.data.size == item.size:
             yield f"files/{path}", ranges[0][1] if ranges else b""
             return
         yield f"parts/{path}/size-{item.size}", b""
+        yield f"parts/{path}/inode-{item.ino}", b""
+        if item.cut_to is not None:
+            yield f"parts/{path}/cut-{item.cut_to}", b""
         for offset, data in ranges:
             yield f"parts/{path}/at-{offset}", data
 

@@ -102,6 +102,8 @@ class PageWrites:
         """The write-backs that `release` may end, each with its inode and the time of its start."""
         self._released: set[int] = set()
         """The files whose write-backs wait for nothing until the next `release`."""
+        self._is_surrendered = False
+        files.client.ownership.salvage.pages = self
 
     def count(self, size: int) -> None:
         """Note the arrival of a write-back."""
@@ -146,7 +148,7 @@ class PageWrites:
         """Enclose a write-back's wait for the cluster, which `release` may cut short."""
         with trio.CancelScope() as scope:
             self._waits[scope] = ino, trio.current_time()
-            if ino in self._released:
+            if self._is_surrendered or ino in self._released:
                 scope.cancel()
             try:
                 yield
@@ -172,14 +174,30 @@ class PageWrites:
 
     async def collect(self) -> None:
         """Return when the client has the pages that were changed before this call."""
-        opened = {handle.file.ino for handle in self._files.handles.files.values()}
-        inos = list(filter(self.may_have_dirty_pages, opened))
+        inos = self.maybe_dirty()
         async with open_tasks() as nursery:
             for ino in inos:
                 self._inodes.tainted.add(ino)
                 nursery.start_soon(self._invalidator.settled, ino)
         if inos:
             await self._drain()
+
+    async def surrender(self) -> None:
+        """Do `collect` for a connection that is about to be aborted, even without the cluster."""
+        async with open_tasks() as nursery:
+            nursery.start_soon(self._release_all)
+            await self.collect()
+            nursery.cancel_scope.cancel()
+
+    async def _release_all(self) -> None:
+        await trio.sleep(RELEASE_S)
+        self._is_surrendered = True
+        for scope in self._waits:
+            scope.cancel()
+
+    def maybe_dirty(self) -> list[int]:
+        """Return the files that `may_have_dirty_pages`."""
+        return list(filter(self.may_have_dirty_pages, self._files.open_inodes()))
 
     def may_have_dirty_pages(self, ino: int) -> bool:
         """Return whether the kernel may have changes of a file that the client lacks."""

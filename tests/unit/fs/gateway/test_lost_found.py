@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import math
 import os
 import shutil
 import stat
@@ -12,6 +14,8 @@ import trio
 
 from cfs.core.errors import FsError
 from cfs.fs.client.buffers import salvage
+from cfs.fs.csi.node import credentials
+from cfs.fs.csi.node.state import VolumeState
 from cfs.fs.gateway.fuse import lost_found
 from cfs.fs.gateway.fuse.known_inodes import Inodes
 from cfs.fs.gateway.fuse.loss_queries import LOST_FOUND
@@ -67,7 +71,8 @@ class Mount:
         return found
 
     async def contents(self):
-        return sorted((member.name, data) for member, data in await self.members())
+        found = ((member.name, data) for member, data in await self.members())
+        return sorted(one for one in found if not one[0].rpartition("/")[2].startswith("inode-"))
 
 
 def with_mount(directory, scenario):
@@ -118,6 +123,7 @@ def test_holes_take_no_space_and_an_unknown_directory_is_named_by_its_inode(tmp_
             (f"{name}/at-0", b"first"),
             (f"{name}/at-{1 << 40}", b"last"),
             (f"{name}/size-{(1 << 40) + 4}", b""),
+            (f"parts/inode-{mount.work}/only a hole/cut-5000", b""),
             (f"parts/inode-{mount.work}/only a hole/size-5000", b""),
         ]
 
@@ -209,6 +215,69 @@ def test_unstored_files_are_saved_when_the_mount_gives_up(tmp_path, size):
     (path,) = tmp_path.glob("*/*.tar")
     with tarfile.open(path) as archive:
         assert archive.extractfile(f"{path.stem}/files/work/file").read() == b"x" * size
+
+
+def test_parts_name_their_inode_and_a_lost_truncation(tmp_path):
+    async def scenario(mount):
+        ino = await mount.write(b"image", {0: b"A" * 16})
+        await mount.files.sync()
+        await mount.begin_conflict()
+        await mount.files.setattr(ino, size=0)
+        await mount.write(b"image", {8: b"BB"})
+        await mount.files.rename(mount.work, b"image", mount.work, b"renamed")
+        await mount.end_conflict()
+        names = {m.name.removeprefix("parts/work/renamed/") for m, _ in await mount.members()}
+        assert names == {"cut-0", "at-8", "size-10", f"inode-{ino}"}
+
+    with_mount(tmp_path, scenario)
+
+
+def test_a_long_path_starts_at_its_directory(tmp_path, monkeypatch):
+    monkeypatch.setattr(lost_found, "PATH_BYTES_MAX", len("/work/fits"))
+
+    async def scenario(mount):
+        await mount.begin_conflict()
+        for name in b"fits", b"longer":
+            await mount.write(name, {})
+        await mount.end_conflict()
+        names = [name for name, _ in await mount.contents()]
+        assert names == [f"files/inode-{mount.work}/longer", "files/work/fits"]
+
+    with_mount(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("has_conflict", [False, True])
+def test_a_closing_mount_keeps_a_copy_until_it_has_stored_everything(tmp_path, has_conflict):
+    async def close(mount):
+        with contextlib.suppress(FsError):
+            await mount.files.close(patience_s=math.inf)
+
+    async def scenario(mount):
+        await mount.begin_conflict()
+        await mount.write(b"file", {0: b"data"})
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(close, mount)
+            await trio.sleep(salvage.CLOSING_S + 1)
+            await mount.salvage.flush()
+            assert await mount.contents() == [("files/work/file", b"data")]
+            if has_conflict:
+                await mount.rival.mkdir(mount.work, b"taken", 0o755)
+                await mount.rival.sync()
+            mount.world.cut.clear()
+        assert await mount.contents() == [("files/work/file", b"data")] * has_conflict
+
+    with_mount(tmp_path, scenario)
+
+
+def test_a_new_identity_of_a_kubernetes_node_keeps_the_archives(tmp_path):
+    volume = VolumeState(tmp_path)
+    identity = credentials.Credentials(volume, str(tmp_path / "token"), "node")
+    identity._prepare = lambda _doubt: volume.successor.mkdir() or True
+    for number in range(3):
+        (volume.client / LOST_FOUND).mkdir(parents=True)
+        (volume.client / LOST_FOUND / f"{number}.tar").touch()
+        identity.provide(has_failed=False)
+    assert sorted(p.stem for p in tmp_path.glob(f"{LOST_FOUND}/*/*.tar")) == ["0", "1", "2"]
 
 
 def test_a_full_local_disk_is_reported_and_keeps_its_reserve(tmp_path, monkeypatch):
