@@ -122,6 +122,7 @@ def test_a_failback_does_not_trust_a_reverted_site(scene):
         "overruled_after_review",
         "overruled_during_review",
         "overruled_twice",
+        "overruled_before_a_failover",
         "overruled_one_way",
     ],
 )

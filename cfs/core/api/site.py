@@ -96,7 +96,7 @@ class Site(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     notices_reverts: bool = False
     """Whether the site's software goes on hold if its secondary has a point that it has lost."""
     unreviewed: bool = False
-    """Whether the site refuses a handover, because a review is unfinished."""
+    """Whether the site has an unfinished review, which the next primary must repeat."""
     closes_policies: bool = False
     """Whether that includes the review of bucket policies, which allow nothing until then."""
 

@@ -64,19 +64,11 @@ class Review(msgspec.Struct, frozen=True, kw_only=True):
         ]
 
 
-def delaying_handover(kv: Reader) -> set[str]:
-    """Return the kinds of the unfinished reviews, which a planned failover would leave behind."""
+def unfinished(kv: Reader) -> set[str]:
+    """Return the kinds of the unfinished reviews, which a planned failover must take along."""
     if records.get_counters(kv).level < levels.S3_USERS:  # a failback may leave its review open
         return set()
     return {job.kind for job in jobs.read_jobs(kv) if not jobs.is_over(job)} & {KIND, POLICIES}
-
-
-def handover_refusal(primary: str) -> str:
-    """Explain why a primary with an unfinished review keeps its role."""
-    return (
-        f"rights that may have been withdrawn wait for a review at {primary}: "
-        f"first finish {COMMAND} there"
-    )
 
 
 def request(kv: Writer, reason: str, now_ms: int) -> None:

@@ -20,7 +20,7 @@ from cfs.core.api.trees import CloneTree
 from cfs.core.api.volumes import path_of, split_path
 from cfs.core.errors import CfsError, FsError, Refused
 from cfs.core.ids import ROOT_INO
-from cfs.core.root import restore_hold, restore_review
+from cfs.core.root import restore_hold
 from cfs.fs.trash.calls import Place
 from cfs.fs.trash.client_calls import ClientCalls
 from cfs.fs.trash.undelete import Outcome, undelete_at
@@ -537,8 +537,6 @@ async def _fail_over(rig: Rig) -> bool:
     assert new is not None
     await rig.check()
     try:
-        if restore_review.delaying_handover(old.cluster.root().state):
-            await old.cfs("admin", "review", "--done")
         await new.command("site_failover", site=new.name)
     except CfsError as error:
         rig.trace.line(f"no failover: {error}")

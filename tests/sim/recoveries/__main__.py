@@ -37,6 +37,7 @@ SCENES = {
         overruled.overruled_after_review,
         overruled.overruled_during_review,
         overruled.overruled_twice,
+        overruled.overruled_before_a_failover,
         overruled.overruled_one_way,
         overruled.nothing_overruled,
     )

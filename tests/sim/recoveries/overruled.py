@@ -7,13 +7,11 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-import pytest
 import trio
 
 from cfs.core.api import smb
 from cfs.core.api.root import GetVolumeKeys
 from cfs.core.api.volumes import WHOLE_CLUSTER
-from cfs.core.errors import Refused
 from cfs.core.root import restore_review, sites
 from cfs.core.root.events import KEPT_MAX, read_events
 from cfs.core.root.jobs import read_jobs
@@ -167,14 +165,32 @@ async def overruled_twice(rig: Rig) -> None:
         for site in rig.sites:
             assert not _held(site, user)
             assert not await site.client(is_public)
-        with pytest.raises(Refused, match="first finish cfs admin review"):
-            await second.command("site_failover", site=second.name)
         await first.cfs("admin", "review", "--done")
         assert await rig.catch_up()
         await trio.sleep(SETTLE_S)
         assert await second.client(is_public)
     await _fail_over(second)
     assert not any(_held(second, user) for user in rig.granted)
+
+
+async def overruled_before_a_failover(rig: Rig) -> None:
+    """A planned failover takes the unfinished review along."""
+    first, second, images = await _pair(rig)
+    await _fail_over(second, first)
+    await _promote_reverted(rig, images, rig.granted[0])
+    await revert(second, images)
+    assert await rig.catch_up()
+    await _fail_over(second)
+    await trio.sleep(SETTLE_S)
+    assert await has_review(second)
+    assert not await second.client(is_public)
+    for site in rig.sites:
+        await site.cfs("admin", "review", "--done")
+    await _fail_over(first)
+    await trio.sleep(SETTLE_S)
+    for site in rig.sites:
+        assert not await has_review(site)
+        assert await site.client(is_public)
 
 
 async def overruled_one_way(rig: Rig) -> None:

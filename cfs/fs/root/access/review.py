@@ -8,6 +8,7 @@ import msgspec
 import trio
 
 from cfs.core import levels
+from cfs.core.api.site import Site
 from cfs.core.errors import Malformed, Refused, Unavailable
 from cfs.core.root.records import JobState
 from cfs.core.root.restore_review import COMMAND, KIND, POLICIES, Review
@@ -64,6 +65,14 @@ class Reviews:
         await self._jobs.start(KIND, spec, started_by="restore")
         for job in jobs:
             await self._jobs.control(job.number, state=JobState.CANCELLED)
+
+    async def repeat(self, primary: Site) -> None:
+        """Start here the reviews that are unfinished at a primary which is handing over."""
+        reason = f"{primary.name} had not finished its review at the failover"
+        if primary.closes_policies:
+            await self.suspend_policies(reason)
+        if names := rights.of_protocols(self._runtime.vault, self._runtime.replica.state):
+            await self.extend(Review.of(reason, names))
 
     async def drop_replicated(self) -> None:
         """Leave only members and API tokens to review, once the primary has replaced the rest."""

@@ -27,7 +27,6 @@ from cfs.core.api.site import (
     Site,
 )
 from cfs.core.errors import CfsError, NoSpace, NotFound, Refused
-from cfs.core.root.restore_review import handover_refusal
 from cfs.core.root.sites import SiteRecord, SiteRole, read_site
 from cfs.fs.root.cluster.health import replication_lag
 from cfs.fs.root.runtime.dispatcher import Table
@@ -84,14 +83,16 @@ class Failover:
         administer: Administer,
         conflicts: Conflicts,
         remember_settings: Callable[[int], Awaitable[None]],
+        repeat_review: Callable[[Site], Awaitable[None]],
     ) -> None:
         """Set up the handlers of failover and the other site administration commands.
 
         `forget` deletes the link to the other site; `administer` runs an admin command.
 
-        For `remember_settings`, see `SettingsMerge.remember`.
+        For `remember_settings`, see `SettingsMerge.remember`. `repeat_review` is `Reviews.repeat`.
         """
         self._remember_settings = remember_settings
+        self._repeat_review = repeat_review
         self._links_forget = forget
         self._administer = administer
         self._conflicts = conflicts
@@ -276,8 +277,6 @@ class Failover:
                     f"cannot fail over: the initial sync from {remote.name} is "
                     "incomplete; check cfs site status"
                 )
-            if remote.unreviewed and not remote.rolled_back:  # a hold has its own refusal
-                raise UnsafeFailover(f"cannot fail over: {handover_refusal(remote.name)}")
             await self._fetch(link, None, accept_loss=accept_loss)  # keeps the write pause short
             if (missing := await self._follower.fetch_missing(link)) and not accept_loss:
                 raise UnsafeFailover(
@@ -306,6 +305,8 @@ class Failover:
             raise UnsafeFailover(
                 f"{remote.name} is the primary again: another command has undone this failover"
             )
+        if remote.unreviewed:  # a review is not replicated
+            await self._repeat_review(remote)
         await self._site_state.promote(published, term, alone=False)
 
     async def _fetch(

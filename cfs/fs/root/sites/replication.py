@@ -98,7 +98,7 @@ class SiteReplication:
         failover = Failover(
             replica=replica, follower=self.follower, connect=connect, site_state=site_state,
             forget=lambda: links.forget(replica), administer=administer, conflicts=conflicts,
-            remember_settings=settings.remember,
+            remember_settings=settings.remember, repeat_review=reviews.repeat,
         )  # fmt: skip
         failback = Failback(
             replica=replica, connect=connect, snapshots=snapshots, jobs=jobs, client=client,

@@ -259,7 +259,7 @@ class Source:
         )
         if current is None:
             return unpaired
-        reviews = restore_review.delaying_handover(state)
+        reviews = restore_review.unfinished(state)
         return msgspec.structs.replace(
             unpaired,
             role=current.role,
@@ -295,8 +295,6 @@ class Source:
                 )
             if current is not None and (current.role != SiteRole.WRITES or current.opening):
                 raise Refused("this site is not the primary, so it has nothing to hand over")
-            if restore_review.delaying_handover(self._replica.state):  # a review is not replicated
-                raise Refused(restore_review.handover_refusal(self._replica.cluster().name))
             record = SiteRecord(
                 role=SiteRole.FOLLOWS,
                 peer=peer,

@@ -113,6 +113,7 @@ class Site:
             administer=self.revoke,
             conflicts=conflicts,
             remember_settings=self.remember_settings,
+            repeat_review=None,
         )  # type: ignore[arg-type]
         self.jobs = StartedJobs()
         self.failback = Failback(
