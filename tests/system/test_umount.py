@@ -120,6 +120,21 @@ def test_forced_unmount_stores_or_saves_a_changed_mapping(cluster, client, stopp
         assert (cluster.mount / name).read_bytes() == b"changed!"
 
 
+@pytest.mark.acceptance
+def test_a_shutdown_in_an_outage_saves_a_changed_mapping(client, stopped):
+    (point, directory), (stop, resume) = client, stopped
+    command = [sys.executable, "-c", MAPPER, point / "mapped at a shutdown"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as program:
+        assert program.stdout.readline()
+        stop()
+        os.kill(processes.running(directory), signal.SIGTERM)
+        until(lambda: list(directory.glob("lost+found/*.tar")), seconds=80, what="the copy")
+        assert saved_files(directory) == [b"changed!"]
+        resume()
+        until(lambda: not processes.running(directory), seconds=120, what="the daemon ends")
+    assert saved_files(directory) == []
+
+
 def test_a_silent_cluster_gets_everything_once_it_answers(cluster, client, stopped, strand):
     _, resume = stopped
     with unmounting(client, strand, "umount", client[0]) as future:

@@ -25,11 +25,10 @@ from cfs.fs.gateway.fuse.kernel.signals import is_killed
 from cfs.fs.gateway.fuse.loss_queries import saved_in
 from cfs.fs.gateway.fuse.mount_table import KIND, Mount, mount_at, mounts, resolved
 from cfs.fs.gateway.unstored_query import (
-    GIVE_UP,
     REPORT_AT_ONCE,
-    SAVE,
     TAKE_PAGES,
     Unstored,
+    give_up,
     query_unstored,
 )
 from cfs.fs.gateway.upload_meter import Progress
@@ -110,7 +109,8 @@ def unmount(
         _detach(mountpoint, point, lazily=lazy or force or disconnect)
         return
     client = serving[0].directory if serving else user_table.client_of(str(point))
-    cached = _take_pages(serving) if force and mount is not None else 0
+    # The kernel discards its dirty pages when the connection is aborted.
+    asked = [query_unstored(daemon.directory, TAKE_PAGES) for daemon in serving if force]
     if mount is not None and disconnect and mount.kind == KIND:
         _disconnect(mountpoint, point, serving)
     elif mount is not None:
@@ -119,11 +119,8 @@ def unmount(
         _check_earlier_exit(mountpoint, client)
     for daemon in serving:
         _wait_for_end(mountpoint, daemon, force=force, lazy=lazy)
-    if cached:
-        raise CfsError(
-            f"{mountpoint} is unmounted, but the kernel did not pass on its cached writes; "
-            f"check the files that were open for writing ({cached})"
-        )
+    for taken in asked:
+        _report_pages(mountpoint, taken)
 
 
 def _wait_for_end(mountpoint: Path, daemon: Daemon, *, force: bool, lazy: bool) -> None:
@@ -138,13 +135,14 @@ def _wait_for_end(mountpoint: Path, daemon: Daemon, *, force: bool, lazy: bool) 
             typer.echo(f"{saved} holds archives of lost files", err=True)
 
 
-def _take_pages(serving: list[Daemon]) -> int:
-    """Have the kernel's dirty pages passed on; return the number of files that may still have any.
-
-    The kernel discards them when the connection is aborted.
-    """
-    reports = (query_unstored(daemon.directory, TAKE_PAGES) for daemon in serving)
-    return sum(report.cached for report in reports if report is not None)
+def _report_pages(mountpoint: Path, taken: Unstored | None) -> None:
+    """Name the risk to the files that were open for writing at a forced unmount."""
+    if taken is None or not taken.cached:
+        return
+    check = f"check the files that were open for writing ({taken.cached})"
+    if taken.lacks_pages:
+        raise CfsError(f"{mountpoint} is unmounted, but cached writes were discarded: {check}")
+    typer.echo(f"any program that kept writing has lost its last writes: {check}", err=True)
 
 
 def await_revival(mountpoint: Path, timeout_s: float = REVIVAL_S) -> None:
@@ -178,7 +176,8 @@ def _check_exit(mountpoint: Path, daemon: Daemon) -> None:
     """Report a daemon that is still running; raise CfsError if it exited with unstored data."""
     if processes.alive(daemon.pid):
         typer.echo(
-            f"everything is stored; process {daemon.pid} keeps running for programs that have "
+            f"everything is stored, except what the kernel caches for open files; "
+            f"process {daemon.pid} keeps running for programs that have "
             f"{mountpoint} open, or see it in a mount namespace of their own; "
             f"'cfs umount --force {mountpoint}' ends it",
             err=True,
@@ -405,10 +404,11 @@ def _wait_until_stored(
         if now - polled > (LAZY_S if lazy else PROGRESS_POLL_S):
             unstored = query_unstored(daemon.directory)
             polled = time.monotonic()
-            if unstored is not None and not unstored and is_connected(daemon.pid):
-                return True
             if unstored is None:
                 continue
+            may_be_stuck = unstored.cached and unstored.cause and not lazy
+            if not (unstored or may_be_stuck) and is_connected(daemon.pid):
+                return True
             if unstored.refused:
                 return False
             state = _state(unstored, mountpoint)
@@ -441,10 +441,7 @@ def _end_by_force(mountpoint: Path, daemon: Daemon) -> None:
     _wait_until_stored(mountpoint, daemon, FORCED_S)
     if not processes.alive(daemon.pid):
         return
-    unstored = query_unstored(daemon.directory, REPORT_AT_ONCE)
-    if unstored is not None:
-        query_unstored(daemon.directory, SAVE)
-        unstored = query_unstored(daemon.directory, GIVE_UP)
+    unstored = give_up(daemon.directory)
     if unstored is None and not processes.alive(daemon.pid):
         return
     deadline = time.monotonic() + FORCED_S
@@ -464,6 +461,8 @@ def _end_by_force(mountpoint: Path, daemon: Daemon) -> None:
             f"{mountpoint} is unmounted. Discarded: {describe_unstored(unstored, mountpoint)}"
             + unsaved * bool(unstored.save_failure)
         )
+    if unstored.lacks_pages:
+        _report_pages(mountpoint, unstored)
 
 
 def _check_earlier_exit(mountpoint: Path, client: Path | None) -> None:

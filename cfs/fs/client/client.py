@@ -291,7 +291,7 @@ class Client:
         """
         timeout_s = self.limits.timeout_s if timeout_s is None else timeout_s
         error: CfsError | None = None
-        salvage = self.ownership.salvage
+        self.ownership.salvage.expect_end()
         async with trio.open_nursery() as nursery:
 
             async def give_up() -> None:
@@ -299,21 +299,20 @@ class Client:
                 nursery.cancel_scope.cancel()
 
             nursery.start_soon(give_up)
-            if salvage.shelter is not None:
-                nursery.start_soon(salvage.take_precaution)
             error = await self._store_all(trio.current_time() + timeout_s)
             await self.access_times.send(trio.current_time() + CLOSE_TIMEOUT_S)
             await self.session.end()
             nursery.cancel_scope.cancel()
         if self._ended.is_set() and (self.buffer.used or self.queue.length):
             error = Unavailable("the client was cancelled before it was closed")
+        if error is None:
+            await self.ownership.salvage.end_precaution()
         lost = len(self.ownership.losses)
         if error is None and lost:
             error = FsError(errno.EIO, f"changes to {lost} files or directories were lost")
         if error is not None:
             LOG.error("close_with_losses", bytes=self.buffer.used, lost=lost, error=str(error))
             raise error
-        await salvage.end_precaution()
 
     async def _store_all(self, deadline: float) -> CfsError | None:
         """Commit all changes, retrying transient errors until `deadline`; return any error."""

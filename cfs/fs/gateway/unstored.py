@@ -125,19 +125,18 @@ class UnstoredServer:
 
     async def _answer(self, connection: trio.socket.SocketType, scope: trio.CancelScope) -> None:
         command, salvage = await connection.recv(1), self._client.ownership.salvage
-        has_pages, failure = False, None
+        lacks_pages, failure = False, None
+        if command in {TAKE_PAGES, SAVE} and salvage.pages is not None:
+            with trio.move_on_after(PAGES_S) as taking:
+                await salvage.pages.surrender()
+            lacks_pages = taking.cancelled_caught
         if command == SAVE:
             scope.deadline += SAVE_TIMEOUT_S
             await salvage.save_all()
-        elif command == TAKE_PAGES and salvage.pages is not None:
-            with trio.move_on_after(PAGES_S):
-                await salvage.pages.surrender()
-                has_pages = True
-        elif command != REPORT_AT_ONCE:
+        elif command not in {REPORT_AT_ONCE, TAKE_PAGES}:
             failure = await self._failure()
         report = unstored(self._client, self._root, failure)
-        if has_pages:
-            report = msgspec.structs.replace(report, cached=0)
+        report = msgspec.structs.replace(report, lacks_pages=lacks_pages)
         if report:
             report = msgspec.structs.replace(report, sent_bytes=self._sent.read())
         view = memoryview(msgspec.msgpack.encode(report))

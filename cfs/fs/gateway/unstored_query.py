@@ -1,8 +1,8 @@
 """Asks a mount daemon for its uncommitted changes. It imports little; `unstored` is the server.
 
 command   one byte: `?` report; `=` report without calling the cluster; `!` report, then exit
-          without storing; `+` take over the kernel's dirty pages, then as `=`; `s` save a local
-          copy of all that is unstored, then as `=`
+          without storing; `+` take over the kernel's dirty pages, then as `=`; `s` the same, and
+          save a local copy of all that is unstored
 daemon    `Unstored` in msgpack, then the end of the stream
 """
 
@@ -45,6 +45,8 @@ class Unstored(msgspec.Struct, frozen=True, kw_only=True):
     """A total that grows while the daemon sends; see `upload_meter`."""
     cached: int = 0
     """The number of open files of which the kernel may have dirty pages, which are not counted."""
+    lacks_pages: bool = False
+    """Whether the kernel was asked for them, and has not passed them on in time."""
     save_failure: str = ""
     """Why some lost files were not saved."""
 
@@ -64,6 +66,16 @@ def query_unstored(directory: Path, command: bytes = REPORT) -> Unstored | None:
         return msgspec.msgpack.decode(reply, type=Unstored)
     except (OSError, msgspec.MsgspecError, UnicodeDecodeError):  # `formats` would take 3 MB
         return None
+
+
+def give_up(directory: Path) -> Unstored | None:
+    """Make a daemon save a local copy of its unstored changes and exit; None if it is silent."""
+    if query_unstored(directory, REPORT_AT_ONCE) is None:
+        return None
+    saved, last = query_unstored(directory, SAVE), query_unstored(directory, GIVE_UP)
+    if saved is None or last is None:
+        return last
+    return msgspec.structs.replace(last, lacks_pages=saved.lacks_pages)
 
 
 @contextlib.contextmanager

@@ -137,14 +137,14 @@ class Ownership:
 
     def discard(self, file: File) -> None:
         """Discard a file's dirty data after it has been declared lost."""
-        self.salvage.keep_data(file)
+        self.salvage.data_lost(file)
         self._buffer.add(file.discard())
         self.mark_clean(file)
 
     def check_name(self, file: File, attr: meta.Attr) -> None:
         """Report and save a file's data as lost if another client has removed it meanwhile."""
         if file.was_named and not attr.nlink:
-            self.salvage.keep_data(file)
+            self.salvage.data_lost(file)
             self.fail(file, FsError(errno.ENOENT, f"inode {file.ino}: another client removed it"))
 
     def mark_clean(self, file: File) -> None:

@@ -27,15 +27,19 @@ from cfs.fs.client.leases.queue import Queue
 from cfs.fs.client.shards.dependencies import describe
 from cfs.fs.client.shards.lane import PendingOp
 from cfs.net.log import LOG
+from cfs.net.tasks import open_tasks
 
 GATHER_S = 3.0
 """How long the losses of one outage are gathered, so that they are saved together."""
 NAMES_S = 60.0
-"""How long after the last loss its names are kept, for data whose refusal comes later."""
+"""How long after the last loss its names are kept, for data whose refusal comes later.
+
+A failed save is repeated at that interval.
+"""
 CLOSING_S = 30.0
-"""When a closing client saves all that is unstored; at a shutdown, systemd kills it after 90 s."""
+"""When an ending mount saves all that is unstored; at a shutdown, systemd kills it after 90 s."""
 UNSAVED_BYTES_MAX = 256 << 20
-"""Bounds the memory if the local disk hangs. One outage loses at most the dirty data, 64 MiB."""
+"""Bounds the memory if the local disk fails. One outage loses at most the dirty data, 64 MiB."""
 
 
 class Salvaged(NamedTuple):
@@ -80,26 +84,122 @@ class Salvage:
     def __init__(self, losses: Losses, inodes: Inodes, queue: Queue) -> None:
         self.shelter: Shelter | None = None
         self.pages: Pages | None = None
-        self.failure = ""
-        """The latest reason why lost files were not saved."""
         self._losses = losses
         self._inodes = inodes
         self._queue = queue
+        self._items: list[Salvaged] = []
+        self._unsaved: list[Salvaged] = []
+        """The items whose paths are settled. They stay here until a save succeeds."""
+        self._bytes = 0
+        self._error, self._has_dropped = "", False
+        self._names: dict[int, list[tuple[int, bytes]]] = {}
+        """The directories and names of the inodes that the recent losses concern."""
+        self._cuts: dict[int, int] = {}
         self._unconfirmed: set[PendingOp] = set()
         """The queued operations that `save_all` has taken."""
         self._precaution: Path | None = None
-        self._cuts: dict[int, int] = {}
-        self._items: list[Salvaged] = []
-        self._names: dict[int, list[tuple[int, bytes]]] = {}
-        """The directories and names of the inodes that the recent losses concern."""
-        self._bytes = 0
-        self._changed = trio.Event()
+        self._needs_precaution = False
+        """Whether something was really lost since just before that copy was made."""
+        self._changed, self._ending = trio.Event(), trio.Event()
         self._saving = trio.Lock()
+
+    @property
+    def failure(self) -> str:
+        """The reason why some lost files are not saved, or ""."""
+        return self._error or "the local disk was full or too slow" * self._has_dropped
 
     def operation_lost(self, op: Any) -> None:
         """Note a queued operation that has failed, before its inodes leave the cache."""
+        if self.shelter is not None:
+            self._needs_precaution = True
+            self._replay(op)
+
+    def data_lost(self, file: File) -> None:
+        """Keep a file's uncommitted data, which is lost."""
+        if self.shelter is not None:
+            self._needs_precaution = True
+            self._copy(file)
+
+    def expect_end(self) -> None:
+        """Note that the mount is ending, so that all that is unstored is saved after a while."""
+        self._ending.set()
+
+    async def run(self, shelter: Shelter) -> None:
+        """Save lost files until cancelled, and then also those that remain unstored."""
+        self.shelter = shelter
+        try:
+            async with open_tasks() as tasks:
+                tasks.start_soon(self._take_precaution)
+                await self._save_losses()
+        finally:
+            with trio.CancelScope(shield=True):
+                await self.save_all()
+
+    async def save_all(self) -> Path | None:
+        """Save all that is unstored, because the process may end. Returns as `flush`."""
+        if self.shelter is None:
+            return None
+        for waiting in self._queue.unconfirmed():
+            if waiting not in self._unconfirmed:
+                self._unconfirmed.add(waiting)
+                LOG.error("operation_unconfirmed", what=describe(waiting.op))
+                self._replay(waiting.op)
+        for inode in list(self._inodes.values()):
+            if inode.file is not None:
+                self._copy(inode.file)
+        return await self.flush()
+
+    async def flush(self) -> Path | None:
+        """Save the files that were lost before the call; return the new file's path, if any."""
+        if self.shelter is None or not self._bytes:
+            return None
+        async with self._saving:
+            for item in self._items:
+                cut_to = self._cuts.pop(item.ino, None)
+                self._unsaved.append(item._replace(route=self._route(item.ino), cut_to=cut_to))
+            self._items, items = [], self._unsaved
+            if not items:
+                return None
+            try:
+                with trio.CancelScope(shield=True):
+                    path = await trio.to_thread.run_sync(self.shelter.save, items)
+            except OSError as error:
+                self._error = str(error).encode(errors="backslashreplace").decode()
+                LOG.error("lost_files_not_saved", count=len(items), error=self._error)
+                return None
+            LOG.warning("lost_files_saved", count=len(items), path=str(path))
+            self._unsaved, self._error = [], ""
+            self._bytes -= sum(map(_cost, items))
+            return path
+
+    async def end_precaution(self) -> None:
+        """Remove the copy of an ending mount's changes, none of which is pending any more."""
         if self.shelter is None:
             return
+        async with self._saving:
+            if self._precaution is not None and not self._needs_precaution:
+                with suppress(OSError):
+                    await trio.to_thread.run_sync(self.shelter.remove, self._precaution)
+
+    async def _take_precaution(self) -> None:
+        await self._ending.wait()
+        await trio.sleep(CLOSING_S)
+        await self.flush()
+        self._needs_precaution = bool(self._bytes)
+        self._precaution = await self.save_all()
+
+    async def _save_losses(self) -> None:
+        while True:
+            with trio.move_on_after(NAMES_S if self._names or self._bytes else math.inf):
+                await self._changed.wait()
+            if self._changed.is_set():
+                await trio.sleep(GATHER_S)
+            else:
+                self._names, self._cuts = {}, {}
+            self._changed = trio.Event()
+            await self.flush()
+
+    def _replay(self, op: Any) -> None:
         match op:
             case meta.Create():
                 self._names[op.ino] = []
@@ -114,104 +214,39 @@ class Salvage:
                 if op.replaces > 0:
                     self._rename(op.replaces, (op.new_parent, op.new_name), None)
             case meta.SetAttr(size=int(size)):
-                self._cuts[op.ino] = min(size, self._cuts.get(op.ino, size))
-                self._learn_names(op.ino)
-
-    def keep_data(self, file: File) -> None:
-        """Copy a file's uncommitted data, unless that is done or this client has removed it."""
-        file.end_intake()
-        attr = file.inode.own_attr
-        if self.shelter is None or not file.unclean or (attr is not None and not attr.nlink):
-            return
-        if file.salvaged_ns == file.written_ns:
-            return
-        file.salvaged_ns = file.written_ns
-        data = Dirty()
-        for offset, piece in file.overlay_pieces(0, file.size):
-            data.write(offset, piece)
-        self._add(Salvaged(file.ino, attr and file.view(attr), file.size, data))
-
-    async def run(self, shelter: Shelter) -> None:
-        """Save lost files until cancelled, and then also those that remain unstored."""
-        self.shelter = shelter
-        try:
-            while True:
-                with trio.move_on_after(NAMES_S if self._names else math.inf):
-                    await self._changed.wait()
-                if not self._changed.is_set():
-                    self._names, self._cuts = {}, {}
-                    continue
-                await trio.sleep(GATHER_S)
-                self._changed = trio.Event()
-                await self.flush()
-        finally:
-            with trio.CancelScope(shield=True):
-                await self.save_all()
-
-    async def save_all(self) -> Path | None:
-        """Save all that is unstored, because the process may end. Returns as `flush`."""
-        if self.shelter is None:
-            return None
-        for waiting in self._queue.unconfirmed():
-            if waiting not in self._unconfirmed:
-                self._unconfirmed.add(waiting)
-                LOG.error("operation_unconfirmed", what=describe(waiting.op))
-                self.operation_lost(waiting.op)
-        for inode in list(self._inodes.values()):
-            if inode.file is not None:
-                self.keep_data(inode.file)
-        return await self.flush()
-
-    async def take_precaution(self) -> None:
-        """Save all that a closing client has not stored after `CLOSING_S`."""
-        await trio.sleep(CLOSING_S)
-        with trio.CancelScope(shield=True):
-            self._precaution = await self.save_all()
-
-    async def end_precaution(self) -> None:
-        """Remove that copy. Call it only if the client has stored everything, and lost nothing."""
-        if self.shelter is not None and self._precaution is not None:
-            with suppress(OSError):
-                await trio.to_thread.run_sync(self.shelter.remove, self._precaution)
-
-    async def flush(self) -> Path | None:
-        """Save the files that were lost before the call; return the new file's path, if any."""
-        if self.shelter is None or not self._bytes:
-            return None
-        path = None
-        async with self._saving:
-            taken, self._items = self._items, []
-            items = [
-                i._replace(route=self._route(i.ino), cut_to=self._cuts.get(i.ino)) for i in taken
-            ]
-            try:
-                if items:
-                    with trio.CancelScope(shield=True):
-                        path = await trio.to_thread.run_sync(self.shelter.save, items)
-                    LOG.warning("lost_files_saved", count=len(items), path=str(path))
-            except OSError as error:
-                self._fail(len(items), str(error))
-            self._bytes -= sum(map(_cost, items))
-        return path
+                file = self._inodes.file(op.ino)
+                if (file and file.unclean) or any(item.ino == op.ino for item in self._items):
+                    self._cuts[op.ino] = min(size, self._cuts.get(op.ino, size))
 
     def _keep_new(self, inode: Inode) -> None:
         attr, file = inode.own_attr, inode.file
         if file is not None and file.unclean:
-            self.keep_data(file)
+            self._copy(file)
         elif attr is not None and attr.nlink:
             self._add(Salvaged(inode.ino, attr, attr.size * stat.S_ISREG(attr.mode), Dirty()))
 
+    def _copy(self, file: File) -> None:
+        """Copy the data that is not durable, unless that is done or this client has removed it."""
+        file.end_intake()
+        attr, data = file.inode.own_attr, Dirty()
+        if file.salvaged_ns == file.written_ns or (attr is not None and not attr.nlink):
+            return
+        is_journaled = file.journal is not None and file.journal.whole
+        for layer in filter(None, (None if is_journaled else file.flushing, file.dirty)):
+            for offset, run in layer.runs():
+                data.write(offset, run)
+        if data:
+            file.salvaged_ns = file.written_ns
+            self._add(Salvaged(file.ino, attr and file.view(attr), file.size, data))
+
     def _add(self, item: Salvaged) -> None:
         if self._bytes + _cost(item) > UNSAVED_BYTES_MAX:
-            self._fail(1, "the local disk is too slow")
+            self._has_dropped = True
+            LOG.error("lost_files_not_saved", ino=item.ino, error=self.failure)
             return
         self._learn_names(item.ino)
         self._items.append(item)
         self._bytes += _cost(item)
-
-    def _fail(self, count: int, reason: str) -> None:
-        self.failure = reason.encode(errors="backslashreplace").decode()
-        LOG.error("lost_files_not_saved", count=count, error=reason)
 
     def _rename(
         self, ino: int, old: tuple[int, bytes] | None, new: tuple[int, bytes] | None

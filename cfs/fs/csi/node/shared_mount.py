@@ -26,7 +26,7 @@ from cfs.fs.csi.node.state import Status, VolumeState
 from cfs.fs.gateway.fuse import mount_table, user_table
 from cfs.fs.gateway.fuse.kernel import group_writes, keeper
 from cfs.fs.gateway.fuse.kernel.standby import Standby
-from cfs.fs.gateway.unstored_query import GIVE_UP, query_unstored
+from cfs.fs.gateway.unstored_query import give_up, query_unstored
 from cfs.fs.node import processes
 from cfs.net.log import LOG
 
@@ -235,7 +235,7 @@ class SharedMount:
     def _retire(self) -> None:
         """End the mount of an obsolete identity, although pods may use it.
 
-        The daemon stores its data if its cluster lets it. Otherwise it logs what is lost.
+        The daemon stores its data if its cluster lets it. Otherwise it saves a local copy.
         """
         volume = self._volume
         if not volume.successor.exists():  # another host has been faster
@@ -251,7 +251,7 @@ class SharedMount:
                 break
             self._standby.watch(TICK_S)
         if processes.alive(pid):
-            query_unstored(volume.client, GIVE_UP)
+            give_up(volume.client)
             self._await_exit(pid, GIVE_UP_S)
         for _ in mount_table.stack(volume.mountpoint):
             binds.unmount(volume.mountpoint, abort=True)  # so that no keeper revives it

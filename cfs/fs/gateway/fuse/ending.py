@@ -30,6 +30,7 @@ async def invalidating(
         yield
     finally:
         files.attach(NoKernel())
+        files.client.ownership.salvage.pages = None
         with trio.CancelScope(shield=True):
             await invalidator.stop(lambda: abort(device))
         nursery.cancel_scope.cancel()

@@ -28,6 +28,7 @@ from cfs.core.api.meta import Attr
 from cfs.core.errors import CfsError, FsError, suppress_errno
 from cfs.core.ledger import How
 from cfs.core.meta.files import SIZE_MAX
+from cfs.fs.client.buffers.salvage import CLOSING_S
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.fuse.invalidate import PAGE, Invalidator
 from cfs.fs.gateway.fuse.known_inodes import Inodes
@@ -42,6 +43,8 @@ _T = TypeVar("_T")
 RETRY_S = 0.2
 RELEASE_S = 1.0
 """How long a write-back waits for the cluster even if its process is ending."""
+ENDING_S = CLOSING_S - 10
+"""How long it waits if the mount is ending, so that its pages are in the copy that is saved."""
 DIRTY_BYTES_MAX = os.sysconf("SC_PHYS_PAGES") // 100 * PAGE
 """Linux gives a FUSE mount 1 % of its limit for dirty pages, which is a part of the memory."""
 BACKLOG_MIN = 8
@@ -182,15 +185,20 @@ class PageWrites:
         if inos:
             await self._drain()
 
-    async def surrender(self) -> None:
-        """Do `collect` for a connection that is about to be aborted, even without the cluster."""
+    async def end(self) -> None:
+        """Do `collect` for a mount that a signal ends, and that may be killed soon."""
+        self._files.client.ownership.salvage.expect_end()
+        await self.surrender(ENDING_S)
+
+    async def surrender(self, after_s: float = RELEASE_S) -> None:
+        """Do `collect` before the connection ends, and after a while without the cluster."""
         async with open_tasks() as nursery:
-            nursery.start_soon(self._release_all)
+            nursery.start_soon(self._release_all, after_s)
             await self.collect()
             nursery.cancel_scope.cancel()
 
-    async def _release_all(self) -> None:
-        await trio.sleep(RELEASE_S)
+    async def _release_all(self, after_s: float) -> None:
+        await trio.sleep(after_s)
         self._is_surrendered = True
         for scope in self._waits:
             scope.cancel()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import math
 import os
 import shutil
@@ -19,6 +20,7 @@ from cfs.fs.csi.node.state import VolumeState
 from cfs.fs.gateway.fuse import lost_found
 from cfs.fs.gateway.fuse.known_inodes import Inodes
 from cfs.fs.gateway.fuse.loss_queries import LOST_FOUND
+from tests.unit.fs.client.test_fsync_journal import Log
 from tests.unit.fs.client.test_returning_queue import clients
 from tests.unit.fs.client.world import run
 
@@ -228,6 +230,28 @@ def test_parts_name_their_inode_and_a_lost_truncation(tmp_path):
         await mount.end_conflict()
         names = {m.name.removeprefix("parts/work/renamed/") for m, _ in await mount.members()}
         assert names == {"cut-0", "at-8", "size-10", f"inode-{ino}"}
+        fh = await mount.files.open(ino, os.O_WRONLY)
+        await mount.files.write(fh, 2, b"later")
+        with tarfile.open(await mount.salvage.save_all()) as archive:
+            assert not [name for name in archive.getnames() if "/cut-" in name]
+
+    with_mount(tmp_path, scenario)
+
+
+def test_data_that_is_in_a_journal_is_not_saved(tmp_path):
+    async def scenario(mount):
+        Log(mount.world, mount.files, mount.rival, mount.work)  # the replicas take records
+        fh = await mount.files.open(await mount.write(b"log", {}), os.O_WRONLY)
+        for offset in range(4):
+            await mount.files.write(fh, offset, b"s")
+            await mount.files.fsync(fh)
+        assert mount.files.handle(fh).file.journal is not None
+        mount.world.cut.add("a")
+        await mount.files.write(fh, 4, b"lost")
+        await mount.salvage.save_all()
+        assert [one for one in await mount.contents() if one[1]] == [
+            ("parts/work/log/at-4", b"lost")
+        ]
 
     with_mount(tmp_path, scenario)
 
@@ -253,6 +277,7 @@ def test_a_closing_mount_keeps_a_copy_until_it_has_stored_everything(tmp_path, h
             await mount.files.close(patience_s=math.inf)
 
     async def scenario(mount):
+        mount.files.client.ownership.losses.note(1, FsError(errno.EIO))  # long ago
         await mount.begin_conflict()
         await mount.write(b"file", {0: b"data"})
         async with trio.open_nursery() as nursery:
@@ -289,6 +314,11 @@ def test_a_full_local_disk_is_reported_and_keeps_its_reserve(tmp_path, monkeypat
         await mount.end_conflict()
         assert await mount.contents() == []
         assert "would have less than" in mount.salvage.failure
+        monkeypatch.setattr(lost_found, "RESERVE_BYTES", 0)
+        await trio.sleep(salvage.GATHER_S + salvage.NAMES_S + 1)
+        await mount.salvage.flush()  # waits for the thread
+        assert await mount.contents() == [("files/work/file", b"data")]
+        assert not mount.salvage.failure
 
     with_mount(tmp_path, scenario)
 

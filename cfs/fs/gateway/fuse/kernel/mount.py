@@ -214,7 +214,7 @@ async def _write_back(
         keeper.forbid_restart()  # a SIGKILL that follows is meant to end the mount too
     with trio.move_on_after(SYNCFS_S):
         await trio.to_thread.run_sync(mounted.write_back, abandon_on_cancel=True)
-    await operations.replies.page_writes.collect()
+    await operations.replies.page_writes.end()
 
 
 class MountTransfer:

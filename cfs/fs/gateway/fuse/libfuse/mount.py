@@ -65,7 +65,7 @@ async def serve_mount(
     async def write_back() -> None:
         operations.is_ending = True
         try:
-            await operations.page_writes.collect()
+            await operations.page_writes.end()
         except trio.Cancelled:
             # The wait was given up, and `pyfuse3.terminate` would wait for the same writes.
             nursery.cancel_scope.cancel()
