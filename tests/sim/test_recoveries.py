@@ -124,10 +124,16 @@ def test_a_failback_does_not_trust_a_reverted_site(scene):
         "overruled_twice",
         "overruled_before_a_failover",
         "overruled_one_way",
+        "overruled_sessions",
+        "overruled_narrows_first",
     ],
 )
 def test_a_primary_withdraws_what_an_overruled_site_has_withdrawn(scene):
     run(scene)
+
+
+def test_a_merged_promotion_withdraws_nothing():
+    run("merged_promotion")
 
 
 def test_other_changes_of_roles_withdraw_nothing():

@@ -99,6 +99,8 @@ class Site(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Whether the site has an unfinished review, which the next primary must repeat."""
     closes_policies: bool = False
     """Whether that includes the review of bucket policies, which allow nothing until then."""
+    now_ms: int = 0
+    """The site's time; 0 from an earlier release."""
 
 
 class Demote(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -170,6 +172,11 @@ class SiteSettings(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """
     promoted_ms: int = 0
     """The time of that promotion's snapshot, which tells it from another in the same term."""
+    tables: dict[str, bytes] = {}
+    """The encoded access tables, by name, from before the site applied the primary's withdrawals.
+
+    It is empty until the site begins to apply them.
+    """
 
 
 class Introduce(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -39,6 +39,9 @@ SCENES = {
         overruled.overruled_twice,
         overruled.overruled_before_a_failover,
         overruled.overruled_one_way,
+        overruled.overruled_sessions,
+        overruled.overruled_narrows_first,
+        overruled.merged_promotion,
         overruled.nothing_overruled,
     )
 }

@@ -12,6 +12,7 @@ import trio
 from cfs.core.api import smb
 from cfs.core.api.root import GetVolumeKeys
 from cfs.core.api.volumes import WHOLE_CLUSTER
+from cfs.core.errors import Unavailable
 from cfs.core.root import restore_review, sites
 from cfs.core.root.events import KEPT_MAX, read_events
 from cfs.core.root.jobs import read_jobs
@@ -21,7 +22,7 @@ from cfs.fs.root.sites import overruling
 from cfs.fs.root.sites.source import Source
 from tests.sim.copies import stopped
 from tests.sim.engine import CURRENT
-from tests.sim.pairs import rights
+from tests.sim.pairs import rights, sessions
 from tests.sim.pairs.rig import Rig
 from tests.sim.pairs.s3 import S3
 from tests.sim.pairs.site import Site
@@ -230,6 +231,67 @@ async def overruled_during_review(rig: Rig) -> None:
     with rig.partitioned():
         await first.command("site_failover", site=first.name, accept_loss=True)
     await _overrule(rig, images)
+
+
+async def overruled_sessions(rig: Rig) -> None:
+    """The primary ends the sessions that the other site has revoked, and does so once."""
+    first, second, images = await _pair(rig)
+    await _fail_over(second, first)
+    await sessions.issue(rig)
+    rig.ended_sessions += rig.sessions
+    with rig.partitioned():
+        await revert(second, images)
+        await second.command("site_failover", site=second.name, accept_loss=True)
+        await second.command("s3_sessions_revoke")
+        theirs = (await sessions.polled_access(second)).seal
+    await trio.sleep(2 * SETTLE_S)
+    await sessions.check(rig)
+    seal = (await sessions.polled_access(first)).seal
+    assert seal.key not in (b"", theirs.key)
+    await _restart(first)
+    assert (await sessions.polled_access(first)).seal == seal
+
+
+async def overruled_narrows_first(rig: Rig) -> None:
+    """The primary does not take the other site's narrowing for a withdrawal."""
+    first, second, images = await _pair(rig)
+    kept, gone = rig.granted
+    await _fail_over(second, first)
+    await first.command("smb_share_add", name=kept, path="/", allow=["@1"])
+    with mock.patch.object(overruling.Overruling, "_apply", side_effect=Unavailable("one way")):
+        with rig.partitioned():
+            await revert(second, images)
+            await second.command("site_failover", site=second.name, accept_loss=True)
+            await second.command("smb_share_add", name=kept, path="/", allow=["@2"])
+            await rights.withdraw_replicated(second, gone)
+        await trio.sleep(2 * SETTLE_S)
+        assert f"SMB share {kept}" not in await _served(second)
+        await first.command("smb_share_add", name=kept, path="/", allow=["@2"])
+    await trio.sleep(4 * SETTLE_S)
+    assert not _held(first, gone)
+    assert f"SMB share {kept}" in await _served(first)
+
+
+async def merged_promotion(rig: Rig) -> None:
+    """An old snapshot of a promotion that a failback has merged withdraws nothing."""
+    first, second, _ = await _pair(rig)
+    user = rig.granted[0]
+    with rig.partitioned():
+        await second.command("site_failover", site=second.name, accept_loss=True)
+        await second.command("smb_user_remove", name=user)
+        images = await images_of(second)
+    await trio.sleep(2 * SETTLE_S)
+    await fail_back(rig, second)
+    await first.command("smb_user_add", name=user, uid=7, gid=1, secret=bytes(16))
+    await first.cfs("snapshot", "delete", "last-common-2")  # which would show the merge too
+    assert await rig.catch_up()
+    before = await _served(first)
+    await revert(second, images)
+    for _ in range(2):
+        assert sites.follows(second.cluster.root().state)
+        assert await _served(first) == before
+        assert f"SMB user {user}" in "".join((await first.cfs("admin", "review")).lines)
+        await _restart(first)
 
 
 async def nothing_overruled(rig: Rig) -> None:

@@ -31,6 +31,11 @@ HANDED_OVER = Wording(
     "handed_over", "site", "failover: {} has handed over to {} and is the secondary"
 )
 RIGHT_WITHDRAWN = Wording("right_withdrawn", "site", "the {} was {}, to match a withdrawal at {}")
+SESSIONS_WITHDRAWN = Wording(
+    "sessions_withdrawn",
+    "site",
+    "all temporary S3 keys and sign-on sessions were ended, because {} may have revoked them",
+)
 MORE_WITHDRAWN = Wording(
     "more_withdrawn",
     "site",

@@ -4,13 +4,13 @@ An entry that the old primary has removed is removed, and one that only it has c
 because a change may have narrowed it. If both sites have changed an entry, neither version is known
 to be safe, so it is removed and listed. New entries are listed, except for an export that
 restricts some clients of a wider one: that is added, without the options that it relaxes.
+Finally, each site's changes of exports limit the others in their networks (`export_limits`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from hashlib import blake2b
-from ipaddress import ip_network
 from typing import Any
 
 from msgspec.structs import replace
@@ -20,11 +20,11 @@ from cfs.core.api import smb
 from cfs.core.api.gateways import Export
 from cfs.fs.root.access import rights
 from cfs.fs.root.runtime.tables import StoredTable
+from cfs.fs.root.sites.export_limits import applying_export, common_export, limit
 from cfs.fs.root.sites.set_aside import SETTING, UnmergedChange
 
 KINDS = tuple(kind for kind in rights.ALL if kind.table is not rights.S3_KEYS.table)
 _DOMAIN = "SMB domain"
-_SQUASHES = ("none", "root", "all")
 
 
 def digests(table: StoredTable[Any], value: Any) -> dict[str, bytes]:
@@ -75,12 +75,11 @@ def merge(
                 listed.append(
                     unmerged(name, "both sites changed it, so it is removed", kind.command)
                 )
+        if kind is rights.NFS_EXPORTS and base is not None:
+            here, lines = _limit_exports(base, here, there, kind.entries(ours))
+            listed += lines
         ours = kind.with_entries(ours, here.values())
-    before = base.get(_DOMAIN) if base and isinstance(ours, smb.Table) else None
-    if before and digest(ours.domain) == before != digest(theirs.domain):
-        ours = replace(ours, domain=theirs.domain)
-        carried.append(f"the change of the {_DOMAIN} is carried over")
-    return ours, carried, listed
+    return _merge_domain(base, theirs, ours, carried), carried, listed
 
 
 def list_differences(table: StoredTable[Any], theirs: Any, ours: Any) -> Iterator[UnmergedChange]:
@@ -94,24 +93,31 @@ def list_differences(table: StoredTable[Any], theirs: Any, ours: Any) -> Iterato
                 yield unmerged(name, f"the old primary {fact}", kind.command)
 
 
-def applying_export(one: Export, exports: Iterable[Export]) -> Export | None:
-    """Return the narrowest export of the same directory that has all the clients of `one`."""
-    clients = ip_network(one.network)
-    same = (
-        (ip_network(e.network), e) for e in exports if (e.path, e.volume) == (one.path, one.volume)
-    )
-    wider = {net.prefixlen: e for net, e in same if clients[0] in net and clients[-1] in net}
-    return wider[max(wider)] if wider else None
+def _merge_domain(
+    base: Mapping[str, bytes] | None, theirs: Any, ours: Any, carried: list[str]
+) -> Any:
+    before = base.get(_DOMAIN) if base and isinstance(ours, smb.Table) else None
+    if before and digest(ours.domain) == before != digest(theirs.domain):
+        carried.append(f"the change of the {_DOMAIN} is carried over")
+        return replace(ours, domain=theirs.domain)
+    return ours
 
 
-def common_export(one: Export, other: Export) -> Export:
-    """Return an export with the stricter value of each option of two."""
-    return replace(
-        one,
-        read_only=one.read_only or other.read_only,
-        insecure_ports=one.insecure_ports and other.insecure_ports,
-        squash=max(one.squash, other.squash, key=_SQUASHES.index),
-    )
+def _limit_exports(
+    base: Mapping[str, bytes], merged: dict[str, Any], *sides: dict[str, Any]
+) -> tuple[dict[str, Any], list[UnmergedChange]]:
+    """Take from the merged exports what either site has withdrawn, and list those that change."""
+    exports = list(merged.values())
+    for side in sides:
+        now = {name: digest(one) for name, one in side.items()}
+        exports = limit(exports, side.values(), (name for name, _ in base.items() ^ now.items()))
+    kind, listed = rights.NFS_EXPORTS, []
+    kept = {kind.name_of(one): one for one in exports}
+    for name in sorted(n for n in merged | kept if merged.get(n) != kept.get(n)):
+        outcome = "restricted" if name in kept else "removed"
+        fact = f"it is {outcome}, because a site withdrew rights of some of its clients"
+        listed.append(unmerged(name, fact, kind.command))
+    return kept, listed
 
 
 def _restriction(new: object, entries: Iterable[Any]) -> Export | None:

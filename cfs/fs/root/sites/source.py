@@ -276,6 +276,7 @@ class Source:
             missing_bytes=observed.missing_bytes,
             unreviewed=bool(reviews),
             closes_policies=restore_review.POLICIES in reviews,
+            now_ms=self._replica.now_ms(),
         )
 
     async def _yield(
@@ -366,7 +367,7 @@ class Source:
                 await self._stop(current.term, remote)
                 return
             # A new secondary without a record also reports WRITES, but not `safe_failback`.
-            is_due = remote.role == SiteRole.WRITES or remote.role != seen
+            is_due = remote.role != SiteRole.ASIDE or remote.role != seen
             if is_due and remote.safe_failback and self._meet and self._is_primary(current.term):
                 await self._meet(link, remote)
             seen = remote.role

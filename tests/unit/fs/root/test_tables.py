@@ -68,7 +68,13 @@ VALUES = {
         began_ms=3,
     ),
     "site-overruled": overruling.Incident(
-        term=3, promoted_ms=4, changes={"n": b"d"}, has_stopped=True, closes_policies=True
+        term=3,
+        promoted_ms=4,
+        changes={"n": b"d"},
+        has_stopped=True,
+        closes_policies=True,
+        settled_ms=2,
+        tables={"t": b"v"},
     ),
     "seal": Seal(key=b"k", term=2),
     "targets": [targets.Target(name="t", url="u", secret="s", volumes={"v": 1}, token="b", ca="c")],
