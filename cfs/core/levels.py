@@ -50,7 +50,7 @@ TABLE = {
     12: "the protections for one machine and slow links in docs/upgrade-reference.md",
     13: "S3 users, groups and policies, and more in docs/upgrade-reference.md",
     14: "the protections against stale state in docs/upgrade-reference.md",
-    15: "NFS receipts that name the created inode",
+    15: "NFS receipts that name the created inode, and a record of an overruled site",
 }
 OVERRULED_SITES = 15
 """From this level, both sites record which withdrawals of an overruled site are applied."""

@@ -39,7 +39,7 @@ from cfs.fs.root.runtime.session_skip import SessionSkip
 from cfs.fs.root.runtime.sweep import Shards
 from cfs.fs.root.service import Number, RootService, plain_session_number
 from cfs.fs.root.sites.link import Links
-from cfs.fs.root.sites.overruling import closes_policies
+from cfs.fs.root.sites.overruling import INCIDENT, closes_policies
 from cfs.fs.root.sites.replication import SiteReplication
 from cfs.fs.root.storage.features import Storage
 from cfs.fs.root.storage.segments.rewriter import DataPath
@@ -230,7 +230,11 @@ class RootServer:
             used=self.namespace.quotas.used,
             problems_of=self.namespace.volume_watch.problems_of,
         )
-        return Feature(commands=service.table, handlers=service.handlers)
+        return Feature(
+            tables=[INCIDENT],  # it is read even if this node cannot reach another site
+            commands=service.table,
+            handlers=service.handlers,
+        )
 
     # --- what earlier features ask of later ones
 

@@ -33,7 +33,7 @@ users_merge   merges the sites' S3 users, groups and policies
 work_files    purges a failback's work files from the trash
 settings      reconciles the sites' settings at failback
 overruling    exchanges withdrawn rights with a site that the primary has overruled
-export_limits limits NFS exports by their effect on clients
+export_limits  limits NFS exports by their effect on clients
 withdrawals   narrows the access tables to what both sites allow
 event_texts   the wording of this package's events
 """

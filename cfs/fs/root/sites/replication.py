@@ -20,7 +20,7 @@ from cfs.fs.root.sites.failover import Failover
 from cfs.fs.root.sites.follower import Follower
 from cfs.fs.root.sites.link import Connect, Link, Links
 from cfs.fs.root.sites.missing import MissingData
-from cfs.fs.root.sites.overruling import INCIDENT, Overruling
+from cfs.fs.root.sites.overruling import Overruling
 from cfs.fs.root.sites.refetch import Refetcher
 from cfs.fs.root.sites.resolving import Resolving
 from cfs.fs.root.sites.settings import SettingsMerge
@@ -118,7 +118,6 @@ class SiteReplication:
         resolving: Resolving,
     ) -> Feature:
         return Feature(
-            tables=[INCIDENT],
             commands={
                 **failover.table,
                 **failback.table,
