@@ -65,8 +65,8 @@ def umount(
             "--force",
             help=(
                 "Unmount even if the mount is busy or the cluster is unreachable. After "
-                "five seconds without progress, unstored data is discarded and the "
-                "affected files are listed."
+                "five seconds without progress, unstored data is discarded, the affected "
+                "files are listed, and a copy is saved in lost+found of the client directory."
             ),
         ),
     ] = False,
