@@ -123,6 +123,7 @@ def test_a_failback_does_not_trust_a_reverted_site(scene):
         "overruled_during_review",
         "overruled_twice",
         "overruled_before_a_failover",
+        "forced_beside_an_old_review",
         "overruled_one_way",
         "overruled_sessions",
         "overruled_narrows_first",

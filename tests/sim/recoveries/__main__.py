@@ -38,6 +38,7 @@ SCENES = {
         overruled.overruled_during_review,
         overruled.overruled_twice,
         overruled.overruled_before_a_failover,
+        overruled.forced_beside_an_old_review,
         overruled.overruled_one_way,
         overruled.overruled_sessions,
         overruled.overruled_narrows_first,

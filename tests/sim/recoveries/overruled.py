@@ -16,6 +16,7 @@ from cfs.core.errors import Unavailable
 from cfs.core.root import restore_review, sites
 from cfs.core.root.events import KEPT_MAX, read_events
 from cfs.core.root.jobs import read_jobs
+from cfs.fs.client import bucket_settings
 from cfs.fs.root.access import rights as tables
 from cfs.fs.root.access.smb import SmbCommands
 from cfs.fs.root.sites import overruling
@@ -172,6 +173,31 @@ async def overruled_twice(rig: Rig) -> None:
         assert await second.client(is_public)
     await _fail_over(second)
     assert not any(_held(second, user) for user in rig.granted)
+
+
+async def forced_beside_an_old_review(rig: Rig) -> None:
+    """A review that stayed behind at a planned failover does not hide the next one."""
+    first, second, images = await _pair(rig)
+    await _fail_over(second, first)
+    await _promote_reverted(rig, images, rig.granted[0])
+    await revert(second, images)
+    assert await rig.catch_up()
+    await _fail_over(second)
+    await second.cfs("admin", "review", "--done")
+    await _import_key(second, "later")
+
+    async def add_bucket(files: Any) -> None:
+        directory = await files.mkdir(1, b"added", 0o755)
+        await files.setxattr(directory.ino, bucket_settings.PREFIX + b"policy", b"{}")
+
+    await second.client(add_bucket)
+    await trio.sleep(2 * SETTLE_S)
+    with rig.partitioned():
+        await first.command("site_failover", site=first.name, accept_loss=True)
+        await trio.sleep(SETTLE_S)
+        listed = "".join((await first.cfs("admin", "review")).lines)
+    assert "S3 key later" in listed, listed
+    assert "the policy of S3 bucket added" in listed, listed
 
 
 async def overruled_before_a_failover(rig: Rig) -> None:

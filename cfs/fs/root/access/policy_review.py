@@ -48,7 +48,7 @@ class PolicyReview:
         kind = JobKind(
             name=POLICIES,
             run=self._run,
-            key=lambda spec: key_of(POLICIES, spec["count"]),
+            key=_key,
             check=check_spec,
             check_control=check_control,
             unit="entries",
@@ -64,9 +64,14 @@ class PolicyReview:
                 names = [name async for name in self._with_policies(files)]
         except CfsError as error:  # a failed job would leave the policies suspended, and unlisted
             raise Unavailable(f"the buckets cannot be read yet: {error}") from error
-        if names and not self._open():
-            review = Review.of(job.spec["reason"], names)
+        jobs, old = [one for one in self._jobs.active(POLICIES) if one.spec["count"]], self._open()
+        reasons = dict.fromkeys((*(one.reason for one in old), job.spec["reason"]))
+        listed = dict.fromkeys((*(name for one in old for name in one.names), *names))
+        if len(listed) > max((one.count for one in old), default=0):  # it replaces a shorter list
+            review = Review.of(", and ".join(reasons), list(listed))
             await self._jobs.start(POLICIES, review.spec, started_by="restore")
+            for one in jobs:
+                await self._jobs.control(one.number, state=JobState.CANCELLED)
         return {}
 
     async def _with_policies(self, files: Files) -> AsyncIterator[str]:
@@ -116,3 +121,8 @@ async def _attributes(files: Files, root: int, path: str) -> set[bytes]:
             ino = attr.ino
         return set(await files.listxattr(ino))
     return set()
+
+
+def _key(spec: dict[str, Any]) -> str:
+    """Return the key of a job. A list has another than its request and than its successor."""
+    return f"{POLICIES} of {spec['count']}" if spec["count"] else key_of(POLICIES, 0)

@@ -9,7 +9,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api.site import Site
-from cfs.core.errors import Malformed, Refused, Unavailable
+from cfs.core.errors import Malformed, Refused
 from cfs.core.root.records import JobState
 from cfs.core.root.restore_review import COMMAND, KIND, POLICIES, Review
 from cfs.fs.root.access import kinds, rights
@@ -37,24 +37,17 @@ class Reviews:
         )
         self.feature = Feature(jobs=[kind], notes=self._problems)
 
-    async def begin(self, review: Review) -> None:
-        """Start a review durably, unless it is empty or a repeated request has started it."""
-        if review.count and not self._open():
-            await self._jobs.start(KIND, review.spec, started_by="restore")
-
     async def suspend_policies(self, reason: str) -> None:
-        """Start the review of bucket policies durably (`policy_review`), unless there is one."""
+        """Start the review of bucket policies durably (`policy_review`), or renew its list."""
         has_level = self._runtime.replica.require().level >= levels.S3_USERS
-        if has_level and not self._jobs.active(POLICIES):
+        if has_level and all(job.spec["count"] for job in self._jobs.active(POLICIES)):
             await self._jobs.start(POLICIES, Review.of(reason, ()).spec, started_by="restore")
 
     async def extend(self, review: Review) -> None:
         """Start a review durably, in place of an unfinished one, whose entries it takes over."""
         jobs = [job for job in self._jobs.active(KIND) if job.spec["count"]]
-        if len(jobs) < len(self._jobs.active(KIND)):
-            raise Unavailable("the rights that need a review are still being listed")
         old = self._open()
-        if any(set(review.names) <= set(one.names) for one in old):
+        if not review.count or any(set(review.names) <= set(one.names) for one in old):
             return
         parts = [review, *old]
         reasons = (reason for one in parts for reason in one.reason.split(", and "))
@@ -101,7 +94,7 @@ class Reviews:
         names = rights.of_protocols(vault, state) + rights.of_cluster(
             vault, state, replica.now_ms()
         )
-        await self.begin(Review.of(job.spec["reason"], names))
+        await self.extend(Review.of(job.spec["reason"], names))
         return {}
 
     def _open(self) -> list[Review]:

@@ -156,7 +156,7 @@ class Restores:
                 await self._apply(request.settings)
             if request.finish:
                 names = rights.of_protocols(self._vault, self._replica.state)
-                await self._reviews.begin(Review.of("a new cluster knows only the backup", names))
+                await self._reviews.extend(Review.of("a new cluster knows only the backup", names))
                 await self._shards.command(EndLoad(), timeout_s=COMMAND_S)
                 await self._reviews.suspend_policies(POLICIES_REASON)
                 await self._resume_removals()

@@ -450,7 +450,7 @@ class Failback:
             await aside.extend_index(await limits.carry_over())
         conflicts = await self._conflicts.of_failback(mark)
         await self._conflicts.keep(bounded([c for c in conflicts if c.beside.startswith(AREA)]))
-        await reconcile(options, commit=True)
+        await reconcile(options, commit=True, only_s3=True)
         await self._settings.resume_policies()
 
     @asynccontextmanager
@@ -496,7 +496,14 @@ class Failback:
             nursery.cancel_scope.cancel()
 
     async def _reconcile(
-        self, link: Link, remote: Site, site: SiteRecord, options: Options, *, commit: bool = False
+        self,
+        link: Link,
+        remote: Site,
+        site: SiteRecord,
+        options: Options,
+        *,
+        commit: bool = False,
+        only_s3: bool = False,
     ) -> Outcome:
         common = self._common(site)
         if common is None or not options.trusted:
@@ -508,6 +515,7 @@ class Failback:
             promoted_ms=common.created_ms,
             merge=options.merge,
             commit=commit,
+            only_s3=only_s3,
         )
 
     def _common(self, site: SiteRecord) -> Snapshot | None:

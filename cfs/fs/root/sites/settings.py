@@ -96,7 +96,9 @@ class SettingsMerge:
         access = s3.read_access(self._vault, state)
         tables = {table: table.read(self._vault, state) for table in (EXPORTS, SMB, OIDC)}
         await self._store(term, access, sites.shared(state), tables)
-        await self._reviews.begin(Review.of(_UNREPLICATED, rights.of_protocols(self._vault, state)))
+        await self._reviews.extend(
+            Review.of(_UNREPLICATED, rights.of_protocols(self._vault, state))
+        )
         await self._reviews.suspend_policies(_OLD_POLICIES)
 
     async def resume_policies(self) -> None:
@@ -109,13 +111,22 @@ class SettingsMerge:
         return state_of(base.records) if base else None
 
     async def reconcile(
-        self, link: Link, remote: Site, *, term: int, promoted_ms: int, merge: bool, commit: bool
+        self,
+        link: Link,
+        remote: Site,
+        *,
+        term: int,
+        promoted_ms: int,
+        merge: bool,
+        commit: bool,
+        only_s3: bool = False,
     ) -> Outcome:
         """Merge both sites' cluster settings at failback.
 
         Only with `commit` is the resulting S3 access table stored.
 
-        Without `merge`, only revocations are carried over.
+        Without `merge`, only revocations are carried over. `only_s3` leaves the other tables
+        alone: a second merge would take the result of the first for changes of this site.
         """
         theirs, tables, records = await _fetch(link, remote)
         async with Stored(s3.ACCESS, self._replica, self._vault).locked():
@@ -135,7 +146,7 @@ class SettingsMerge:
                 )
                 outcome.carried.extend(carried)
                 outcome.listed.extend(listed)
-                if commit:
+                if commit and not only_s3:
                     await stored.put(merged)
             if commit and merge and base.term:  # a repetition must not undo a later revocation
                 await self._store(term, theirs, base.records, tables)
@@ -255,6 +266,8 @@ def merge_access(
 def _list_defaults(theirs: Access, ours: Access) -> Iterator[UnmergedChange]:
     if theirs.private and not ours.private:
         yield _entry("s3-defaults:private", "private new buckets", "s3 defaults")
+    if refused := sorted(set(ours.origins) - set(theirs.origins)):
+        yield _entry("s3-origins", f"none of the origins {', '.join(refused)}", "s3 origins")
 
 
 def _merge_buckets(
@@ -270,7 +283,8 @@ def _merge_buckets(
         old, new, now = (table.get(key, unset) for table in (before, there, buckets))
         if new in (old, now):
             continue
-        if merge and now == old and (not volume or volume in volumes):
+        closed = msgspec.structs.replace(old, public=old.public and new.public)  # by the first pass
+        if merge and now in (old, closed) and (not volume or volume in volumes):
             buckets[key] = new
             if key not in there:
                 del buckets[key]

@@ -31,6 +31,24 @@ def test_revocations_of_either_site_stay(*, merge: bool) -> None:
     assert merge_access(base, theirs, outcome.access, merge=merge).access == outcome.access
 
 
+@pytest.mark.parametrize("new", [None, Bucket(name="web", path="/all/pub")])
+def test_a_change_of_a_public_bucket_is_carried_over_in_two_passes(new) -> None:
+    public = Bucket(name="web", path="/all", public=True)
+    base = Baseline(term=2, keys=(), buckets=(public,), records=())
+    theirs, ours = access("", *filter(None, [new])), access("", public)
+    closed = merge_access(base, theirs, ours, merge=False).access
+    assert closed.buckets == (Bucket(name="web", path="/all"),)
+    assert merge_access(base, theirs, closed, merge=True).access.buckets == theirs.buckets
+
+
+def test_an_origin_that_the_old_primary_refused_is_listed() -> None:
+    base = Baseline(term=2, keys=(), buckets=(), records=())
+    narrow, wide = Access(origins=("https://a",)), Access(origins=("https://a", "https://b"))
+    (entry,) = merge_access(base, narrow, wide, merge=True).listed
+    assert (entry.path, "origins https://b;" in entry.reason) == (b"s3-origins", True)
+    assert not merge_access(base, wide, wide, merge=True).listed
+
+
 def test_without_a_baseline_no_key_is_added() -> None:
     estimate = Baseline(term=0, keys=("old",), buckets=(), records=())
     outcome = merge_access(estimate, access("perhaps-revoked"), access("old new"), merge=True)
