@@ -126,6 +126,8 @@ def test_a_failback_does_not_trust_a_reverted_site(scene):
         "forced_beside_an_old_review",
         "overruled_one_way",
         "overruled_sessions",
+        "overruled_without_a_seal",
+        "overruled_by_a_diverged_site",
         "overruled_narrows_first",
     ],
 )
@@ -133,8 +135,9 @@ def test_a_primary_withdraws_what_an_overruled_site_has_withdrawn(scene):
     run(scene)
 
 
-def test_a_merged_promotion_withdraws_nothing():
-    run("merged_promotion")
+@pytest.mark.parametrize("scene", ["merged_promotion", "merged_in_an_earlier_term"])
+def test_a_merged_promotion_withdraws_nothing(scene):
+    run(scene)
 
 
 def test_other_changes_of_roles_withdraw_nothing():

@@ -41,8 +41,11 @@ SCENES = {
         overruled.forced_beside_an_old_review,
         overruled.overruled_one_way,
         overruled.overruled_sessions,
+        overruled.overruled_without_a_seal,
+        overruled.overruled_by_a_diverged_site,
         overruled.overruled_narrows_first,
         overruled.merged_promotion,
+        overruled.merged_in_an_earlier_term,
         overruled.nothing_overruled,
     )
 }

@@ -19,6 +19,7 @@ from cfs.core.root.jobs import read_jobs
 from cfs.fs.client import bucket_settings
 from cfs.fs.root.access import rights as tables
 from cfs.fs.root.access.smb import SmbCommands
+from cfs.fs.root.cluster.rollback import note_rollback
 from cfs.fs.root.sites import overruling
 from cfs.fs.root.sites.source import Source
 from tests.sim.copies import stopped
@@ -278,6 +279,41 @@ async def overruled_sessions(rig: Rig) -> None:
     assert (await sessions.polled_access(first)).seal == seal
 
 
+async def overruled_without_a_seal(rig: Rig) -> None:
+    """The sessions also end if the other site has noted its revert, which deletes its seal."""
+    first, second, images = await _pair(rig)
+    await _fail_over(second, first)
+    await sessions.issue(rig)
+    rig.ended_sessions += rig.sessions
+    with rig.partitioned():
+        await revert(second, images)
+        await second.command("site_failover", site=second.name, accept_loss=True)
+        await second.command("s3_sessions_revoke")
+        await note_rollback(second.cluster.root_server().replica, witnesses=())
+    await trio.sleep(2 * SETTLE_S)
+    await sessions.check(rig)
+
+
+async def overruled_by_a_diverged_site(rig: Rig) -> None:
+    """A diverged site that is promoted by force applies the other site's withdrawals, once."""
+    first, second, _ = await _pair(rig)
+    kept, gone = rig.granted
+    with rig.partitioned():
+        await second.command("site_failover", site=second.name, accept_loss=True)
+        await rights.withdraw_replicated(second, gone)
+    await trio.sleep(2 * SETTLE_S)
+    assert sites.follows(first.cluster.root().state)
+    with rig.partitioned():
+        await first.command("site_failover", site=first.name, accept_loss=True)
+    await trio.sleep(2 * SETTLE_S)
+    assert sites.follows(second.cluster.root().state)
+    assert not _held(first, gone)
+    assert len(_held(first, kept)) == 5
+    await first.command("smb_user_add", name=gone, uid=7, gid=1, secret=bytes(16))
+    await _restart(first)
+    assert f"SMB user {gone}" in await _served(first)
+
+
 async def overruled_narrows_first(rig: Rig) -> None:
     """The primary does not take the other site's narrowing for a withdrawal."""
     first, second, images = await _pair(rig)
@@ -300,7 +336,19 @@ async def overruled_narrows_first(rig: Rig) -> None:
 
 async def merged_promotion(rig: Rig) -> None:
     """An old snapshot of a promotion that a failback has merged withdraws nothing."""
-    first, second, _ = await _pair(rig)
+    await _pair(rig)
+    await _revert_to_merged(rig)
+
+
+async def merged_in_an_earlier_term(rig: Rig) -> None:
+    """Nor does it if the primary last saw the other site as its secondary before that promotion."""
+    await _pair(rig)
+    with mock.patch.object(overruling.Overruling, "_settle"):
+        await _revert_to_merged(rig)
+
+
+async def _revert_to_merged(rig: Rig) -> None:
+    first, second = rig.sites
     user = rig.granted[0]
     with rig.partitioned():
         await second.command("site_failover", site=second.name, accept_loss=True)

@@ -9,6 +9,7 @@ nothing, so each site narrows its own stored tables (`withdrawals`), and notes t
 * The overruled site narrows everything but its own additions. It first records its changes and its
   tables, so that the primary does not take the narrowing for a withdrawal.
 
+The primary cannot tell whether sessions were revoked there, so each applied promotion ends them.
 Bucket policies and ACLs are attributes of directories, and are left to a review at the primary.
 """
 
@@ -69,7 +70,7 @@ class Incident(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     closes_policies: bool = False
     """Whether bucket policies allow nothing here, until a reviewed recovery point arrives."""
     settled_ms: int = 0
-    """At the primary, a time of the other site's clock; 0 if none is known in this term.
+    """At the primary, a time of the other site's clock; 0 if none is known.
 
     No later promotion of that site has been merged, or applied before this incident.
     """
@@ -140,12 +141,15 @@ class Overruling:
             if known == now:
                 return
             theirs = await _unnarrowed_tables(link, remote)  # after `told`, so they are no older
+            # Until it stops, the other site may change more buckets, or revoke more sessions.
+            is_due = is_new or known.has_stopped != now.has_stopped
             if is_unmerged := self._is_unmerged(now):
                 applied = {} if is_new else known.changes
                 names = {name for name, _ in now.changes.items() - applied.items()}
+                if is_due:  # that site deletes its seal, the only evidence, on noting its revert
+                    names.add(_SESSIONS)
                 await self._apply(remote.name, theirs, names)
-            # Until it stops, the other site may change more buckets.
-            if is_new or known.has_stopped != now.has_stopped or not is_unmerged:
+            if is_due or not is_unmerged:
                 await self._review(remote.name, theirs, is_applied=is_unmerged)
             await self._record(now)  # last, so that the next leader repeats an interrupted step
 
@@ -167,7 +171,12 @@ class Overruling:
             return known
         # A recovery point's number is a time of the site that has served it.
         received_ms = site.moment if site.common and not site.issued else 0
-        return Incident(term=site.term, settled_ms=received_ms)
+        # An earlier term's bound holds until this site copies from the other (`receiving`).
+        # An unstored record may have missed a copy under another leader.
+        earlier_ms = 0
+        if known.settled_ms and self._has_level():
+            earlier_ms = max(known.settled_ms, known.promoted_ms or 0)
+        return Incident(term=site.term, settled_ms=max(received_ms, earlier_ms))
 
     def _is_unmerged(self, incident: Incident) -> bool:
         """Return whether this site provably has none of the changes since a promotion."""
@@ -240,8 +249,9 @@ class Overruling:
         known = self._stored.get()
         was_overruled = bool(known.term) and known.closes_policies
         is_closed = primary.closes_policies if primary else known.closes_policies
-        if is_closed and not was_overruled:
-            await self._record(Incident(closes_policies=True))
+        # The copy may merge a promotion, so `settled_ms` must go first.
+        if (is_closed or known.settled_ms) and not was_overruled:
+            await self._record(Incident(closes_policies=is_closed))
         yield
         if was_overruled:
             await self._reviews.drop_replicated()
