@@ -147,6 +147,15 @@ class Buckets:
         if existing is not None:  # no error, as in us-east-1, the region that `HeadBucket` reports
             existing.check(user.caller)
             return Bucket(name, existing.attr.ino, user), False
+        if _settings(access, name).path not in {"", f"/{name}"}:  # `mkdir` would not create it
+            option = f" --volume {access.name}" if access.volume else ""
+            raise S3Error(
+                "InvalidBucketState",
+                (
+                    f"bucket {name} is mapped to a directory that does not exist; ask an "
+                    f"administrator to run: cfs s3 bucket set {name} --path DIRECTORY{option}"
+                ),
+            )
         try:
             attr = await self._files.mkdir(
                 access.root,

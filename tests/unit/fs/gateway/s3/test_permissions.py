@@ -167,6 +167,21 @@ def test_the_path_of_a_bucket_follows_only_links_of_root(s3, served, bob) -> Non
         home.remove("elsewhere")
 
 
+def test_a_bucket_whose_path_is_missing_cannot_be_created(s3, served) -> None:
+    served.do(served.files.make_directories, "/home")
+    home = Mount(served, "home")
+    if "deep" in home.names():
+        home.remove("deep")
+    assert code_of(s3.create_bucket, Bucket="deep") == "InvalidBucketState"
+    with pytest.raises(FsError, match="ENOENT"):
+        Mount(served, "deep").names()
+    served.do(served.files.make_directories, "/home/deep")
+    try:
+        s3.create_bucket(Bucket="deep")
+    finally:
+        home.remove("deep")
+
+
 def expire(s3, bucket: str, days: int) -> None:
     rule = {"Status": "Enabled", "Filter": {}, "Expiration": {"Days": days}}
     s3.put_bucket_lifecycle_configuration(Bucket=bucket, LifecycleConfiguration={"Rules": [rule]})
