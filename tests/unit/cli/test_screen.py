@@ -37,7 +37,8 @@ def test_a_name_is_printed_as_it_is(name):
         assert name in printed(thing)
 
 
-def test_a_name_cannot_control_the_terminal():
+def test_a_name_cannot_control_the_terminal(monkeypatch):
+    monkeypatch.setenv("TERM", "xterm")  # a dumb terminal rightly gets no colours
     table = Table("column")
     table.add_row(HOSTILE)
     for thing in (HOSTILE, table, styled(HOSTILE, "yellow")):
