@@ -116,7 +116,9 @@ def test_a_forced_unmount_ends_a_waiting_write_back_and_reports_it(cluster):
             writer.kill()
             cluster.up()
     assert done.returncode, done
-    assert "were lost" in done.stderr
+    assert f"Discarded: 8 KiB of 1 file ({cluster.mount}/file)" in done.stderr
+    archive = max(cluster.state.glob("client/lost+found/*.tar"))
+    assert OLD * 100 + NEW * 4900 + OLD in archive.read_bytes()
 
 
 @pytest.mark.parametrize("outage_s", [0, pytest.param(OUTAGE_S, marks=pytest.mark.acceptance)])
