@@ -98,7 +98,7 @@ class Salvage:
         self._unconfirmed: set[PendingOp] = set()
         """The queued operations that `save_all` has taken."""
         self._precaution: Path | None = None
-        self._needs_precaution = False
+        self._has_lost = False
         """Whether something was really lost since just before that copy was made."""
         self._changed, self._ending = trio.Event(), trio.Event()
         self._saving = trio.Lock()
@@ -111,13 +111,13 @@ class Salvage:
     def operation_lost(self, op: Any) -> None:
         """Note a queued operation that has failed, before its inodes leave the cache."""
         if self.shelter is not None:
-            self._needs_precaution = True
+            self._has_lost = True
             self._replay(op)
 
     def data_lost(self, file: File) -> None:
         """Keep a file's uncommitted data, which is lost."""
         if self.shelter is not None:
-            self._needs_precaution = True
+            self._has_lost = True
             self._copy(file)
 
     def expect_end(self) -> None:
@@ -177,7 +177,7 @@ class Salvage:
         if self.shelter is None:
             return
         async with self._saving:
-            if self._precaution is not None and not self._needs_precaution:
+            if self._precaution is not None and not self._has_lost:
                 with suppress(OSError):
                     await trio.to_thread.run_sync(self.shelter.remove, self._precaution)
 
@@ -185,7 +185,7 @@ class Salvage:
         await self._ending.wait()
         await trio.sleep(CLOSING_S)
         await self.flush()
-        self._needs_precaution = bool(self._bytes)
+        self._has_lost = bool(self._bytes)
         self._precaution = await self.save_all()
 
     async def _save_losses(self) -> None:

@@ -17,7 +17,7 @@ from cfs.core.errors import CfsError
 from cfs.fs.csi.node import errands
 from cfs.fs.csi.node.state import Lock, VolumeState
 from cfs.fs.disk.whole import make_directory, move_directory
-from cfs.fs.gateway.fuse.loss_queries import LOST_FOUND, saved_in
+from cfs.fs.gateway.fuse.loss_queries import LOST_FOUND
 from cfs.fs.gateway.unstored_query import query_unstored
 from cfs.net.log import LOG
 
@@ -126,8 +126,16 @@ class Credentials:
 
 
 def _keep_lost_files(volume: VolumeState) -> None:
-    """Move the archives of lost files out of a client directory that is about to be replaced."""
-    if (saved := saved_in(volume.client)) is not None:
+    """Move the archives of lost files out of a client directory that is about to be replaced.
+
+    Raises OSError if they cannot be listed, because that directory is deleted later.
+    """
+    saved = volume.client / LOST_FOUND
+    try:
+        archives = list(saved.iterdir())
+    except FileNotFoundError:
+        return
+    if archives:
         make_directory(kept := volume.path / LOST_FOUND)
-        move_directory(saved, target := kept / max(saved.iterdir()).stem)
+        move_directory(saved, target := kept / max(archives).stem)
         LOG.warning("lost_files_moved", volume=volume.name, path=str(target))

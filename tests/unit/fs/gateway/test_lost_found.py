@@ -305,6 +305,17 @@ def test_a_new_identity_of_a_kubernetes_node_keeps_the_archives(tmp_path):
     assert sorted(p.stem for p in tmp_path.glob(f"{LOST_FOUND}/*/*.tar")) == ["0", "1", "2"]
 
 
+def test_an_identity_stays_while_its_archives_cannot_be_listed(tmp_path):
+    volume = VolumeState(tmp_path)
+    identity = credentials.Credentials(volume, str(tmp_path / "token"), "node")
+    identity._prepare = lambda _doubt: volume.successor.mkdir() or True
+    volume.client.mkdir()
+    (volume.client / LOST_FOUND).symlink_to(LOST_FOUND)
+    with pytest.raises(OSError, match="symbolic links"):
+        identity.provide(has_failed=False)
+    assert not volume.former.exists()
+
+
 def test_a_full_local_disk_is_reported_and_keeps_its_reserve(tmp_path, monkeypatch):
     monkeypatch.setattr(lost_found, "RESERVE_BYTES", shutil.disk_usage(tmp_path).total)
 
