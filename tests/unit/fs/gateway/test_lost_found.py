@@ -25,6 +25,17 @@ from tests.unit.fs.client.test_returning_queue import clients
 from tests.unit.fs.client.world import run
 
 
+@pytest.fixture(autouse=True)
+def without_threads(monkeypatch):
+    """Save in the event loop, because virtual time runs ahead of a thread that waits for a disk."""
+
+    async def run_sync(function, *arguments):
+        await trio.lowlevel.checkpoint()
+        return function(*arguments)
+
+    monkeypatch.setattr(trio.to_thread, "run_sync", run_sync)
+
+
 class Mount:
     """A client with the parts of a mount that name and save its files, and a rival."""
 
@@ -327,7 +338,6 @@ def test_a_full_local_disk_is_reported_and_keeps_its_reserve(tmp_path, monkeypat
         assert "would have less than" in mount.salvage.failure
         monkeypatch.setattr(lost_found, "RESERVE_BYTES", 0)
         await trio.sleep(salvage.GATHER_S + salvage.NAMES_S + 1)
-        await mount.salvage.flush()  # waits for the thread
         assert await mount.contents() == [("files/work/file", b"data")]
         assert not mount.salvage.failure
 
