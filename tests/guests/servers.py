@@ -20,6 +20,7 @@ class Servers:
 
     def __init__(self, stack: contextlib.ExitStack, base: Path, address=""):
         self.base, self.hub = base, Host(stack, 1)
+        self._metas = {}
         self.cluster = Cluster(base / "state", base / "mnt", functools.partial(self.hub.run, *CFS))
         stack.callback(shutil.rmtree, self.cluster.state, ignore_errors=True)
         stack.callback(self.cluster.down)
@@ -32,13 +33,13 @@ class Servers:
 
     def restart_meta(self):
         """Kill the metadata node and start it again, so that every group has a new leader."""
-        kill(self._meta)
+        kill(self._metas["meta1"])
         self._start_meta()
 
-    def _start_meta(self):
-        words = "serve", "meta", "--dir", self.cluster.state / "meta1"
-        self._meta = self.hub.start(*CFS, *words, log=self.base / "meta.log")
-        until(lambda: self.hub.listens(7101), seconds=120, what="the metadata node listens")
+    def _start_meta(self, name="meta1", port=7101):
+        words = "serve", "meta", "--dir", self.cluster.state / name
+        self._metas[name] = self.hub.start(*CFS, *words, log=self.base / "meta.log")
+        until(lambda: self.hub.listens(port), seconds=120, what=f"{name} listens")
 
     def _start_cluster(self, host):
         state = self.cluster.state

@@ -21,7 +21,6 @@ from botocore.exceptions import BotoCoreError, ClientError
 from cfs.core.meta.spreading import SPREAD_XATTR
 from tests.guests.gateways import SERVICE, Rig
 from tests.guests.network import kill
-from tests.guests.servers import CFS
 from tests.system import libnfs
 from tests.system.cluster import full, until
 from tests.system.event_receiver import contents, look_at
@@ -181,7 +180,7 @@ class Scene(Rig):
             token = self.admin("node", "token", "--role", "meta").strip()
             place = ("--name", name, "--host", self.hub.address, "--port", METAS[name])
             self.cluster.cfs("node", "join", "--token", token, "--dir", self._of(name), *place)
-            self._start_meta(name)
+            self._start_meta(name, METAS[name])
         self._await_replicas()
         os.setxattr(self.data, SPREAD_XATTR, b"1")
         url = f"http://{self.hub.address}:{PORT}/"
@@ -214,7 +213,7 @@ class Scene(Rig):
         name = self._await_replicas()[0 if victim == "root leader" else 1]
 
         def restart():
-            self._start_meta(name)
+            self._start_meta(name, METAS[name])
             self._await_replicas()
 
         return lambda: self.cluster.kill(name, signal.SIGKILL), restart
@@ -238,10 +237,6 @@ class Scene(Rig):
 
     def _of(self, name):
         return self.cluster.state / name
-
-    def _start_meta(self, name):
-        self.hub.start(*CFS, "serve", "meta", "--dir", self._of(name), log=self.base / "meta.log")
-        until(lambda: self.hub.listens(METAS[name]), seconds=120, what=f"{name} listens")
 
     def _start_receiver(self):
         words = (self._secret, self.hub.address, PORT, self._read_at, self.base / "events")
