@@ -24,13 +24,19 @@ def quorum_check(cluster):
 
 
 def wait_for_replicas(cluster, count):
-    """Wait until the cluster is healthy, and exactly `count` nodes hold each Raft group."""
+    """Wait until the cluster is healthy, and exactly `count` nodes hold each Raft group.
+
+    The root group's preferred voter must lead it too. After a restart, the cluster can be healthy
+    before that node gets its leadership back, and then it waits for new heartbeats once more.
+    """
     seen = []
 
     def reached():
         status = fetch(cluster.state / "admin", timeout_s=WAIT_S)
         held = [load.group for n in status.nodes if n.heartbeat for load in n.heartbeat.groups]
-        seen[:] = status.problems, sorted(held)
+        seen[:] = status.problems, sorted(held), status.leader
+        if status.leader != status.map.groups[0].voters[0]:
+            return False
         counts = {held.count(group.group) for group in status.map.groups}
         return (status.health, status.meta_survives, counts) == ("ok", count // 2, {count})
 
