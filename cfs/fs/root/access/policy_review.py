@@ -124,5 +124,8 @@ async def _attributes(files: Files, root: int, path: str) -> set[bytes]:
 
 
 def _key(spec: dict[str, Any]) -> str:
-    """Return the key of a job. A list has another than its request and than its successor."""
+    """Return the key of a job.
+
+    The key includes the length of the list, so a longer list can start before the old job ends.
+    """
     return f"{POLICIES} of {spec['count']}" if spec["count"] else key_of(POLICIES, 0)
