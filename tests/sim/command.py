@@ -329,8 +329,12 @@ def _fork(job: Options, before: Callable[[], None] | None) -> tuple[int, int]:
 
 
 def _limit_s(job: Options) -> int:
-    """Return the CPU time after which a run counts as stuck. Tiny pages multiply the requests."""
-    return (SEED_S + 4 * job.days) * (4 if job.tiny else 1)
+    """Return the CPU time after which a run counts as stuck.
+
+    Tiny pages multiply the requests. With pairs of features, readers retry an unreachable bucket
+    until their timeouts, which takes nearly a minute of CPU time in seed 124.
+    """
+    return (SEED_S + 4 * job.days) * (4 if job.tiny or job.pairs else 1)
 
 
 def _reap(pid: int, job: Options, data: bytes) -> Report:
