@@ -44,7 +44,7 @@ from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node import processes
 from cfs.fs.node.address import is_free
 from cfs.fs.node.configuration import FILE_NAME
-from cfs.fs.node.daemons import daemons, daemons_of
+from cfs.fs.node.daemons import all_daemons
 from cfs.fs.node.discovery import STATE, remember
 from cfs.fs.node.process import configuration_of
 from cfs.fs.node.quantity import ConfigurationError, parse_address, parse_profile, profile_for
@@ -450,14 +450,15 @@ def _check_outlets(context: typer.Context, state: Path, mountpoint: Path | None,
 
 def _check_mount(state: Path, mountpoint: Path) -> None:
     """Raise Refused if the mount point is unusable, or this cluster is mounted elsewhere."""
-    if device_of(resolved(mountpoint)) is None and os.path.lexists(mountpoint):
+    point, client = resolved(mountpoint), Path(resolved(state / "client"))
+    if device_of(point) is None and os.path.lexists(mountpoint):
         mount.check_mountpoint(mountpoint)
-    client = Path(os.path.abspath(state / "client"))  # noqa: PTH100 - matches the daemon lookup
-    mounted = [daemon.mountpoint for daemon in daemons_of(client)]
-    if resolved(mountpoint) in mounted:  # a revived daemon has no pid file until the nodes run
+    daemons = all_daemons()  # only once, because a keeper may start one between two searches
+    mounted = [daemon.mountpoint for daemon in daemons if daemon.directory == client]
+    if point in mounted:  # a revived daemon has no pid file until the nodes run
         return
     if processes.running(client) is None:
-        if device_of(resolved(mountpoint)) is not None and daemons(mountpoint):
+        if device_of(point) is not None and any(d.mountpoint == point for d in daemons):
             raise Refused(f"{mountpoint} is a mount of another cluster; choose another --mount")
     elif mounted:
         raise Refused(

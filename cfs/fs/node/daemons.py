@@ -46,12 +46,6 @@ def daemons(mountpoint: Path) -> list[Daemon]:
     return sorted(found, key=lambda daemon: not is_own(daemon.pid))
 
 
-def daemons_of(directory: Path) -> list[Daemon]:
-    """Find the mount daemons that use a client directory."""
-    wanted = Path(resolved(directory))
-    return [daemon for daemon in all_daemons() if daemon.directory == wanted]
-
-
 def all_daemons() -> list[Daemon]:
     """Find all mount daemons on this machine, including those still flushing after unmount."""
     return [

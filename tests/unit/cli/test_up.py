@@ -1,3 +1,5 @@
+import itertools
+import os
 import socket
 import subprocess
 import sys
@@ -10,6 +12,7 @@ from typer.testing import CliRunner
 
 from cfs.cli.commands import up
 from cfs.core.api.cluster import Profile
+from cfs.core.errors import Refused
 from cfs.fs.node.processes import ProcessError
 
 
@@ -164,3 +167,23 @@ def test_a_signal_during_the_start_stops_a_foreground_cluster_cleanly(name, when
     command = [sys.executable, "-c", SIGNALLED, name, when]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stdout, done.stderr) == (0, "stopped\n", "")
+
+
+def daemon_appears(monkeypatch, mountpoint, client, *, after):
+    """Mount a path, and let its daemon be missing from the first `after` searches."""
+    words = [b"cfs", b"mount", b"--foreground", b"--dir", bytes(client), bytes(mountpoint)]
+    searches = itertools.chain([[]] * after, itertools.repeat([(os.getpid(), words)]))
+    monkeypatch.setattr(up.processes, "command_lines", lambda: next(searches))
+    monkeypatch.setattr(up, "device_of", lambda _: "0:99")
+
+
+@pytest.mark.parametrize("searches", [0, 1, 2])
+def test_a_daemon_that_is_being_revived_belongs_to_its_cluster(tmp_path, monkeypatch, searches):
+    daemon_appears(monkeypatch, tmp_path / "mnt", tmp_path / "state/client", after=searches)
+    up._check_mount(tmp_path / "state", tmp_path / "mnt")
+
+
+def test_the_mount_of_another_cluster_is_refused(tmp_path, monkeypatch):
+    daemon_appears(monkeypatch, tmp_path / "mnt", tmp_path / "other/client", after=0)
+    with pytest.raises(Refused, match="a mount of another cluster"):
+        up._check_mount(tmp_path / "state", tmp_path / "mnt")
