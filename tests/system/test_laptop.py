@@ -13,6 +13,7 @@ import time
 
 import pytest
 
+from cfs.fs.client.shards.backlog import VALID_S_MAX
 from tests.system.cluster import cfs, cfs_json, run, until
 from tests.system.uplink import DOWN, UP, Uplink
 
@@ -56,6 +57,24 @@ def reconnected(link):
         yield
     finally:
         link.connected.set()
+
+
+@contextlib.contextmanager
+def slowed(link):
+    link.bytes_per_s, link.delay_s = 125_000, 0.2
+    try:
+        yield
+    finally:
+        link.bytes_per_s, link.delay_s = float("inf"), 0.0
+
+
+def store(path, data, link):
+    """Write and sync a file, and return how often the link has carried its fragments."""
+    link.carried[:] = 0, 0
+    with path.open("wb", 0) as file:
+        file.write(data)
+        os.fsync(file.fileno())
+    return link.carried[UP] / (1.5 * len(data))
 
 
 def silent_sessions(admin):
@@ -125,23 +144,31 @@ def test_programs_survive_ten_minutes_offline(cluster, laptop, tmp_path):
 
 
 @pytest.mark.acceptance
+def test_a_link_that_slows_down_suddenly_carries_each_byte_about_twice_at_most(cluster, laptop):
+    """The engine cannot tell a proxy that holds its fragments from a silent node."""
+    (mount, link), rng = laptop, random.Random(3)
+    written = rng.randbytes(6 << 20)
+    for _ in range(2):  # the mount measures the fast link, and the proxy's buffers grow
+        store(mount / "fast", rng.randbytes(1 << 20), link)
+    with slowed(link):
+        sent = store(mount / "sudden", written, link)
+    print(f"each byte was sent {sent:.2f} times")
+    assert sent < 2.25
+    assert (cluster.mount / "sudden").read_bytes() == written
+
+
+@pytest.mark.acceptance
 def test_a_slow_link_carries_each_byte_about_once(cluster, laptop):
     (mount, link), rng = laptop, random.Random(2)
     written, read = rng.randbytes(6 << 20), rng.randbytes(4 << 20)
     (cluster.mount / "read").write_bytes(read)
     cfs("sync", cluster.mount)
-    link.bytes_per_s, link.delay_s = 125_000, 0.2
-    try:
-        link.carried[:] = 0, 0
-        with (mount / "written").open("wb", 0) as file:
-            file.write(written)
-            os.fsync(file.fileno())
-        sent = link.carried[UP] / (1.5 * len(written))
+    time.sleep(VALID_S_MAX)  # the mount forgets the link's speed in earlier tests
+    with slowed(link):
+        sent = store(mount / "written", written, link)
         link.carried[:] = 0, 0
         assert (mount / "read").read_bytes() == read
         received = link.carried[DOWN] / len(read)
-    finally:
-        link.bytes_per_s, link.delay_s = float("inf"), 0.0
     print(f"each byte was sent {sent:.2f} times, and received {received:.2f} times")
     assert max(sent, received) < 1.25
     assert (cluster.mount / "written").read_bytes() == written

@@ -62,7 +62,9 @@ class Uplink:
         packets = queue.SimpleQueue()
         delivery = _start(_deliver, packets, target)
         with contextlib.suppress(OSError):
-            while data := source.recv(1 << 18 if self.bytes_per_s == math.inf else 4096):
+            # The rate may change while a connection is idle, so it is read after data has arrived.
+            while source.recv(1, socket.MSG_PEEK):
+                data = source.recv(1 << 18 if self.bytes_per_s == math.inf else 4096)
                 self.connected.wait()
                 with self._lock:
                     begins = max(self._free_at[direction], time.monotonic())
