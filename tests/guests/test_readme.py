@@ -11,6 +11,7 @@ import pytest
 
 from tests.guests.fresh import USER, fresh_guest
 from tests.guests.software import TOP, build_package
+from tests.system.cluster import until
 from tools.shell import git
 
 pytestmark = pytest.mark.acceptance
@@ -57,6 +58,18 @@ def compare_files(typed):
     typed("cmp ~/data mnt/data; diff -r /usr/share/perl5 mnt/perl5")
 
 
+def healthy_status(typed, command):
+    """Return the status, which must be ok once a new root leader has heard from the nodes."""
+
+    def heard():
+        status = typed(f"{command} status").stdout
+        return "to the new root leader" not in status and status
+
+    status = until(heard, seconds=20, what="all nodes have sent a heartbeat to the root leader")
+    assert re.search(r"health +ok", status), status
+    return status
+
+
 def test_the_package_starts_a_cluster_and_its_console(guest, tmp_path):
     deb = build_package(tmp_path / "dist")
     guest.write(f"/srv/{deb.name}", deb.read_bytes())
@@ -64,7 +77,7 @@ def test_the_package_starts_a_cluster_and_its_console(guest, tmp_path):
     printed = [typed(line).stdout for line in commands_with("apt-get install")]
     assert re.search(r"https?://\S+#token=", printed[-1])
     write_files(typed)
-    assert re.search(r"health +ok", typed("cfs status").stdout)
+    healthy_status(typed, "cfs")
     typed("cfs down")
     assert not guest.succeeds("mountpoint /srv/mnt")
 
@@ -85,8 +98,6 @@ def test_a_checkout_starts_stops_and_restarts_a_cluster(guest):
     assert not guest.succeeds(f"mountpoint /home/{USER}/cfs/mnt")
     typed(restart)
     compare_files(typed)
-    status = typed(f"{command} status").stdout
-    assert re.search(r"health +ok", status), status
-    assert "data path: native in all processes" in status
+    assert "data path: native in all processes" in healthy_status(typed, command)
     typed(stop)
     assert typed("git status --porcelain").stdout == ""
