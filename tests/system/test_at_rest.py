@@ -122,12 +122,15 @@ def test_damaged_volume_logs_never_give_a_wrong_byte(cluster, tree):
     remount(cluster)
     assert_same(tree, cluster.mount / "tree")
 
+    seen = []
+
     def noticed():
         status = cluster.status()
+        seen[:] = counted, status["bytes"]["corrupt_reads"], status["problems"]
         lines = [p for p in status["problems"] if VICTIM in p and "checksum errors" in p]
         return status["bytes"]["corrupt_reads"] > counted and lines
 
-    until(noticed, seconds=20, what="the status shows damaged reads")
+    until(noticed, seconds=20, what=lambda: f"the status shows damaged reads: {seen}")
     assert storage_status(cluster.status(), VICTIM)["corrupt_reads"] > 0
     # the same after the node replayed damaged logs
     stop(cluster, VICTIM)
