@@ -9,6 +9,7 @@ A client waits at most `FIND_S` for its answer, and not at all for a disk that i
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from hashlib import blake2b
@@ -39,11 +40,12 @@ class _Lane:
     def __init__(self) -> None:
         self.turn = trio.Lock()
         self.waiting = 0
-        self.began = 0.0
+        self.began = math.inf
+        """The start of the running lookup. A task holds `turn` slightly before it begins."""
 
     @property
     def is_open(self) -> bool:
-        is_stuck = self.turn.locked() and trio.current_time() > self.began + FIND_S
+        is_stuck = trio.current_time() > self.began + FIND_S
         return self.waiting < LOOKUPS_MAX and not is_stuck
 
 
@@ -134,7 +136,10 @@ class DedupeService:
             try:
                 async with lane.turn:
                     lane.began = trio.current_time()
-                    await committer.threads.run(work)
+                    try:
+                        await committer.threads.run(work)
+                    finally:
+                        lane.began = math.inf
             finally:
                 lane.waiting -= 1
             finish()

@@ -344,3 +344,19 @@ def test_a_stuck_index_delays_one_lookup_and_takes_one_thread(monkeypatch):
         assert stuck.calls == 1
 
     node.run(body)
+
+
+def test_a_lookup_that_has_just_begun_after_a_pause_is_not_taken_for_stuck(monkeypatch):
+    node, refs = Node(1, monkeypatch), [ref(n, 1) for n in range(20)]
+
+    async def body():
+        await node.stream(refs)
+        for steps in [*range(6)] * 10:  # trio runs ready tasks in a random order
+            await trio.sleep(2 * service.FIND_S)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(node.find, refs)
+                for _ in range(steps):
+                    await trio.lowlevel.checkpoint()
+                assert all(await node.find(refs))
+
+    node.run(body)
