@@ -52,6 +52,8 @@ UNREPAIRED_S = 60.0
 
 A repair reads the other fragments. If those are damaged too, their repairs read this one again.
 """
+REPLAYED_ATTEMPTS = 10
+"""The repairs of the damage that was found at the start, when other nodes may not be up yet."""
 REPORTED_S = 3600.0
 """How long the status shows failed reads after the last one, unless a scrub ends that earlier."""
 SAMPLE_S_MIN = 60.0
@@ -178,6 +180,7 @@ class DiskScrubber:
             await self._load()
             async with open_tasks() as tasks:
                 tasks.start_soon(self._repair_suspects)
+                tasks.start_soon(self._suspect_replayed)
                 await self._passes()
 
     def is_done_with(self, demand_ms: int) -> bool:
@@ -282,6 +285,14 @@ class DiskScrubber:
             self._sample_bytes, self._sample_s = self._sample_bytes / 2, self._sample_s / 2
 
     # --- repairs
+
+    async def _suspect_replayed(self) -> None:
+        replayed = self._disk.counts().suspects[:SUSPECTS_MAX]
+        for _ in range(REPLAYED_ATTEMPTS if replayed else 0):
+            await trio.sleep(RETRY_S)
+            for segment, index in replayed:
+                self.suspect(segment, index)
+            await trio.sleep(UNREPAIRED_S)
 
     async def _repair_suspects(self) -> None:
         while True:

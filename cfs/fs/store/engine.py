@@ -6,7 +6,7 @@ of puts and deletes at a time:
     put      append record -> fdatasync -> index (memory) -> reply
     delete   append tombstone -> fdatasync -> index (memory), dedupe entries -> punch -> reply
     swap     append stub or fragment -> fdatasync -> index (memory) -> delete the old record
-    move     the same, for a record that compaction takes to the end of the log
+    move     the same, for a record that is repaired, or that compaction takes to the end of the log
     later    `checkpoint`: fdatasync punched files -> commit index, synced -> remove empty files
 
 The index lags the logs. `recovery` replays them into it at open, and rebuilds it if it is missing
@@ -518,8 +518,7 @@ class Disk:
         tombstones = tombstones_for(self._index, deletes)
         deleted = {(dead.segment, dead.index) for dead in tombstones}
         fresh = self._admit([p for p in puts if not (p.swap and (p.segment, p.index) in deleted)])
-        replaced, swapped = self._superseded(fresh)
-        tombstones += replaced
+        superseded = self._superseded(fresh)
         try:
             append_tombstones(self._log, self._index, tombstones, self._clock.time_ns())
             locations = self._store(fresh)
@@ -537,26 +536,22 @@ class Disk:
             self._index.insert(
                 put.segment, put.index, FragmentEntry.of(record, log_file, offset, put.payload)
             )
-        if swapped and locations:
-            append_late_tombstones(self._log, swapped, self._clock.time_ns())
+        if superseded and locations:
+            append_late_tombstones(self._log, superseded, self._clock.time_ns())
         for delete in deletes:
             self.dedupe.forget_all(delete.segments)
         punch_dead(self._log, self._index, PUNCHES_MAX)
 
-    def _superseded(
-        self, fresh: list[tuple[Put, Record]]
-    ) -> tuple[list[Tombstone], list[Tombstone]]:
-        """Return tombstones for the records that writes replace: damaged ones, and swapped ones.
+    def _superseded(self, fresh: list[tuple[Put, Record]]) -> list[Tombstone]:
+        """Return tombstones for the records that writes replace.
 
-        A swapped record is intact, so its tombstone must not be durable before its successor.
+        None may be durable before its successor: even a damaged record has blocks that may count.
         """
-        replaced: list[Tombstone] = []
-        swapped: list[Tombstone] = []
-        for put, _ in fresh:
-            if (old := self._index.get(put.segment, put.index)) is not None:
-                tombstone = Tombstone(put.segment, put.index, old.log_file, old.offset)
-                (swapped if put.stub or old.stub or put.relocates else replaced).append(tombstone)
-        return replaced, swapped
+        return [
+            Tombstone(put.segment, put.index, old.log_file, old.offset)
+            for put, _ in fresh
+            if (old := self._index.get(put.segment, put.index)) is not None
+        ]
 
     def _floor(self, put: Put) -> int:
         """Return the free bytes that a write must leave. Eviction has to work on a full disk."""
@@ -602,7 +597,7 @@ class Disk:
         if not is_same(existing, new):
             put.error = differs(put)
             return False
-        return put.repair and not (existing.stub == new.stub and is_intact(self._log, existing))
+        return put.repair if existing.stub != new.stub else not is_intact(self._log, existing)
 
     def _store(self, fresh: list[tuple[Put, Record]]) -> list[tuple[int, int]]:
         if not fresh:
@@ -728,15 +723,18 @@ class Disk:
     def _rebuild(self, reason: str, *, lost: bool = False, synced: bool = False) -> None:
         self.warnings["rebuilt"] = f"disk {self.name}: index rebuilt from the logs ({reason})"
         self._rebuilt_ms = self._now_ms()
-        corrupt_reads = lost_ms = 0
+        corrupt_reads = lost_ms = fragments = 0
         if hasattr(self, "_index"):
             corrupt_reads, lost_ms = self._index.corrupt_reads, self._index.lost_ms
+            fragments = self._index.total.fragments
             self._index.close()
         self._index = open_empty_index(self._open_store)
         self._index.count_corrupt(corrupt_reads)
         if lost or lost_ms:
             self._index.note_loss(self._now_ms() if lost else lost_ms)
         self._recover(synced=synced)
+        if self._index.total.fragments < fragments:
+            self._index.note_loss(self._now_ms())
 
     def current_warnings(self) -> list[str]:
         """Return the disk's current warnings; an index rebuild is reported for an hour.

@@ -139,6 +139,8 @@ class FragmentIndex:
         }
         self.unpunched = dict(self.dead)
         """The deleted log records whose blocks were not hole-punched since the index was opened."""
+        self.suspects: list[tuple[bytes, int]] = []
+        """The fragments that the replay of the log has indexed despite their damage."""
         self.total = Use(
             *(sum(getattr(use, name) for use in self.log_files.values()) for name in _USE_FIELDS)
         )

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 import trio
@@ -29,6 +30,7 @@ from cfs.core.errors import CfsError, Corrupt, DeadlineExceeded, NotFound, Tiere
 from cfs.core.place import stacking
 from cfs.core.place.classes import group_of_segment
 from cfs.core.segment.stub import Stub
+from cfs.fs.store.salvage import Location, damaged_among, salvage
 from cfs.net.handlers import Handler
 from cfs.net.ports import Calls
 
@@ -83,6 +85,11 @@ class Peers:
         _, payload = await self._call(node, STORE_GET, request)
         return bytes(payload)
 
+    async def get_range(self, segment: bytes, location: Location, at: int, length: int) -> Buffer:
+        """Read a part of a fragment. Raises NotFound, Corrupt, Unavailable."""
+        request = GetFragment(segment=segment, index=location[1], offset=at, length=length)
+        return bytes((await self._call(location[0], STORE_GET, request))[1])
+
     async def put(self, node: int, request: PutFragment, payload: Buffer) -> None:
         """Store a fragment; durable on return."""
         await self._call(node, STORE_PUT, request, payload)
@@ -102,12 +109,36 @@ class Peers:
     async def rebuild(
         self, segment: bytes, index: int, profile: Profile, segment_length: int
     ) -> bytes:
-        """Reconstruct a fragment from the segment's other fragments.
+        """Reconstruct this node's fragment from the segment's other ones, and its good blocks.
 
         Raises Unavailable (nodes did not answer), NotFound or Corrupt (too few good ones are left).
         """
+        failed: dict[Location, CfsError] = {}
         length = erasure.fragment_length(segment_length, profile)
-        failed: list[CfsError] = []
+        fragments = await self._others(segment, index, profile, length, failed)
+        if profile.data == 1 and fragments:
+            return bytes(fragments.popitem()[1])
+        if len(fragments) >= profile.data:
+            return erasure.reconstruct(index, fragments, profile)
+        if (stub := stub_among(failed.values())) is not None:
+            return bytes(erasure.encode(await self.download(segment, stub), profile)[index])
+        damaged = [(self.node_id, index), *damaged_among(failed)]
+        read = partial(self.get_range, segment)
+        if salvaged := await salvage(read, fragments, damaged, profile, segment_length):
+            return bytes(salvaged[index])
+        raise worst(
+            failed.values(), f"{len(fragments)} of the {profile.data} fragments needed are good"
+        )
+
+    async def _others(
+        self,
+        segment: bytes,
+        index: int,
+        profile: Profile,
+        length: int,
+        failed: dict[Location, CfsError],
+    ) -> dict[int, Buffer]:
+        """Read as many other whole fragments as a rebuild needs, or all that can be read."""
         fragments: dict[int, Buffer] = {}
         others = [n for n in self.serving() if n != self.node_id]
         stacks = list(stacking.depths([self.members(segment)]))
@@ -120,20 +151,14 @@ class Peers:
                 try:
                     fragment = await self.get(node, segment, other)
                 except CfsError as error:
-                    failed.append(error)
+                    failed[node, other] = error
                     continue
                 if len(fragment) == length:
                     fragments[other] = fragment
                     break
             if len(fragments) >= profile.data:
                 break
-        if profile.data == 1 and fragments:
-            return bytes(fragments.popitem()[1])
-        if len(fragments) < profile.data:
-            if (stub := stub_among(failed)) is not None:
-                return bytes(erasure.encode(await self.download(segment, stub), profile)[index])
-            raise worst(failed, f"{len(fragments)} of the {profile.data} fragments needed are good")
-        return erasure.reconstruct(index, fragments, profile)
+        return fragments
 
     def _likely(self, segment: bytes, index: int, others: Iterable[int]) -> list[int]:
         """Return the nodes that may hold a fragment, the most likely first."""

@@ -5,7 +5,7 @@ Three guarantees, and why they hold:
 * *A truncated tail was never acknowledged.* A put or delete is acknowledged after an fdatasync that
   covers its whole record. Only the active (highest) log file has unsynced bytes, because each log
   file is synced before the next begins. So after a crash every acknowledged record is intact, and
-  anything after the active log file's last intact record was never synced. Only that is truncated.
+  anything after the active log file's last indexed record was never synced. Only that is truncated.
   (A read error in the active log file is raised and never causes truncation.) On a disk that has
   kept running every byte was synced, so nothing is truncated, however it reads. If an interrupted
   append does not explain the tail, the disk may have corrupted an acknowledged record: that is a
@@ -17,14 +17,15 @@ Three guarantees, and why they hold:
 * *No other fragment vanishes.* A tombstone names a position and matches only the record there. The
   positions of indexed records are never reused.
 
-A record with an intact header and a damaged payload is not indexed. The fragment is either lost or
-was never acknowledged; repairing it is right in both cases, and serving it in neither. The record
-is punched, because a later rebuild would trust its header in a synced log file. Other damage
-between records is skipped, counted and left on the disk. If a tombstone names its position (a
-half-punched hole), it is punched again.
+A fragment with an intact header and a damaged payload is indexed and queued for repair, because its
+segment may need the good blocks. It is punched instead if an interrupted append explains the
+damage, since a later rebuild would trust its header. Other damage between records is skipped,
+counted and left on the disk. If a tombstone names its position (a half-punched hole), it is punched
+again.
 
 Lost fragments are recorded in the index (`lost_ms`) in the same commit as the log position after
-them. The root leader sees this in the heartbeat and rebuilds them.
+them. The root leader sees this in the heartbeat and rebuilds them. A rebuild at a start always
+counts as a possible loss: without the index, an erased record looks like a deleted one.
 """
 
 from __future__ import annotations
@@ -64,6 +65,8 @@ def recover(log: FragmentLog, index: FragmentIndex, *, now_ms: int, synced: bool
         # durably free, and its tombstone could be removed first.
         for number in log.numbers():
             log.sync(number)
+        if not synced and (log.active > 1 or log.end):
+            index.note_loss(now_ms)
     for number in [n for n in log.numbers() if n >= log_file]:
         start = offset if number == log_file else 0
         last = _replay_log_file(
@@ -74,9 +77,10 @@ def recover(log: FragmentLog, index: FragmentIndex, *, now_ms: int, synced: bool
             damage=damage,
             now_ms=now_ms,
             verify=not rebuild or (number == log.active and not synced),
+            rebuild=rebuild,
         )
         if number == log.active and not synced:
-            _end_active(log, index, last, damage, now_ms=now_ms, rebuild=rebuild)
+            _end_active(log, index, last, damage, now_ms=now_ms)
     index.count_lost(len(damage))
     if damage:
         index.note_loss(now_ms)
@@ -89,11 +93,20 @@ def recover(log: FragmentLog, index: FragmentIndex, *, now_ms: int, synced: bool
 def recover_in_memory(log: FragmentLog, index: FragmentIndex, *, now_ms: int) -> None:
     """Replay the log of a read-only disk, and change neither. Raises PositionLost, OSError."""
     log_file, offset = _start(log, index)
+    rebuild = index.position is None
     damage: dict[tuple[int, int], int] = {}
     for number in [n for n in log.numbers() if n >= log_file]:
         start = offset if number == log_file else 0
         _replay_log_file(
-            log, index, number, start, damage=damage, verify=True, now_ms=now_ms, read_only=True
+            log,
+            index,
+            number,
+            start,
+            damage=damage,
+            verify=True,
+            now_ms=now_ms,
+            rebuild=rebuild,
+            read_only=True,
         )
     if damage:
         index.note_loss(now_ms)
@@ -128,9 +141,10 @@ def _replay_log_file(
     damage: dict[tuple[int, int], int],
     verify: bool,
     now_ms: int,
+    rebuild: bool = False,
     read_only: bool = False,
 ) -> int:
-    """Replay one fragment log file and return the end of its last intact record.
+    """Replay one fragment log file and return the end of its last usable record.
 
     In a rebuild, data known to be synced needs no `verify`, because its headers suffice. Other data
     is read past the page cache; see `engine` on failed syncs.
@@ -150,11 +164,21 @@ def _replay_log_file(
         if isinstance(event, Gap):
             if event.damaged:
                 damage[log_file, event.offset] = event.length
-            if event.headed and not reader.failed:  # never punch data that was unreadable
-                index.add_dead(log_file, event.offset, event.length)
-            continue
-        _replay_record(index, log_file, event, damage)
-        end = event.offset + event.record.span
+            if (record := event.header) is None:
+                continue
+            is_torn = maybe_unsynced and not rebuild and _is_unfinished(log, event.offset)
+            is_fragment = record.kind is RecordKind.FRAGMENT
+            if is_torn or not is_fragment or index.get(record.segment, record.index):
+                if not reader.failed:  # never punch data that was unreadable
+                    index.add_dead(log_file, event.offset, event.length)
+                continue
+            log.forget(log_file, event.offset, event.length)  # a cached copy could hide the damage
+            index.suspects.append((record.segment, record.index))
+            scanned = ScannedRecord(event.offset, record)
+        else:
+            scanned = event
+        _replay_record(index, log_file, scanned, damage)
+        end = scanned.offset + scanned.record.span
         if read_only and index.pending > READ_ONLY_PENDING_MAX:
             raise OSError(errno.EROFS, "it is read-only, and its index has to be rebuilt")
         if not read_only and index.pending > PENDING_MAX:
@@ -178,9 +202,10 @@ def _replay_record(
     elif record.kind is RecordKind.TOMBSTONE:
         for dead in decode_tombstones(scanned.payload):
             entry = index.get(dead.segment, dead.index)
+            length = damage.pop((dead.log_file, dead.offset), 0)
             if entry is not None and (entry.log_file, entry.offset) == (dead.log_file, dead.offset):
                 index.remove(dead.segment, dead.index)
-            elif length := damage.pop((dead.log_file, dead.offset), 0):
+            elif length:
                 index.add_dead(dead.log_file, dead.offset, length)
 
 
@@ -191,7 +216,6 @@ def _end_active(
     damage: dict[tuple[int, int], int],
     *,
     now_ms: int,
-    rebuild: bool,
 ) -> None:
     """Truncate the active fragment log file at `end`, and record a possible loss before that."""
     log_file = log.active
@@ -200,8 +224,7 @@ def _end_active(
         del damage[location]
     # These offsets will be used again.
     index.drop_dead([p for p in index.dead if p[0] == log_file and p[1] >= end])
-    # Without the old index, any tail may have been synced.
-    if torn and (rebuild or not _is_unfinished(log, min(torn)[1])):
+    if torn and not _is_unfinished(log, min(torn)[1]):
         index.note_loss(now_ms)
         log.sync()
         _commit(index, log_file, end)  # the truncation removes the evidence

@@ -9,6 +9,8 @@ again, from a backup for example, would get references to the damaged copy.
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from cfs.core.api.cluster import Profile
 from cfs.core.api.scrub import Finding
 from cfs.core.errors import CfsError, Corrupt, NotFound
@@ -65,6 +67,9 @@ class FragmentRepairer:
                 detail += "; rewritten" if repaired else f"; rewritten, but still damaged: {damage}"
             except CfsError as error:
                 detail += f"; cannot be repaired now: {error}"
+        elif not entry.stub:
+            with suppress(CfsError):  # a lost segment leaves the dedupe index here too
+                await _rebuilt(segment, index, entry, self._peers)
         return Finding(
             kind="fragment",
             key=f"fragment {segment.hex()}.{index} {self._peers.node_id}",
@@ -86,6 +91,10 @@ async def good_bytes(
     except (Corrupt, NotFound):
         if await at.read(at.disk.find, segment, index) is None:
             raise
+    return await _rebuilt(segment, index, entry, peers)
+
+
+async def _rebuilt(segment: bytes, index: int, entry: FragmentEntry, peers: Peers) -> bytes:
     profile = Profile(entry.data, entry.parity)
     try:
         rebuilt = await peers.rebuild(segment, index, profile, entry.segment_length)

@@ -51,8 +51,8 @@ class Gap(msgspec.Struct, frozen=True):
     offset: int
     length: int
     damaged: bool
-    headed: bool = False
-    """Whether the damaged range is a fragment with a valid header and a corrupt payload."""
+    header: Record | None = None
+    """Set if the damaged range is a fragment or stub with a valid header and a corrupt payload."""
 
 
 def scan_log_file(
@@ -65,12 +65,8 @@ def scan_log_file(
         if record is None:
             gap = _gap_at(read, disk_id, log_file, offset, size)
         elif (payload := _payload(read, record, offset, verify=verify)) is None:
-            gap = Gap(
-                offset,
-                min(record.span, size - offset),
-                damaged=True,
-                headed=record.kind in (RecordKind.FRAGMENT, RecordKind.STUB),
-            )
+            header = record if record.kind in (RecordKind.FRAGMENT, RecordKind.STUB) else None
+            gap = Gap(offset, min(record.span, size - offset), damaged=True, header=header)
         else:
             yield ScannedRecord(offset, record, payload)
             offset += record.span

@@ -13,6 +13,7 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 
 import msgspec
 
@@ -25,11 +26,9 @@ from cfs.core.levels import Newer
 from cfs.core.segment import container
 from cfs.fs.store.dedupe.table import ID_BYTES
 from cfs.fs.store.peers import Peers, stub_among
+from cfs.fs.store.salvage import Location, salvage
 from cfs.net.log import LOG
 from cfs.net.ports import Threads
-
-Location = tuple[int, int]
-"""A fragment location: (node, fragment index)."""
 
 
 class StripeResult(msgspec.Struct, kw_only=True):
@@ -62,7 +61,7 @@ class StripeVerifier:
         except Newer as error:  # any client can write such a table, so the scrub must go on
             LOG.warning("stripe_not_verified", segment=stripe.segment.hex(), error=str(error))
             return StripeResult()
-        if repair and any(finding.kind == "stripe" for finding in result.findings):
+        if any(finding.kind == "stripe" for finding in result.findings):
             await self._peers.forget_entries(stripe.segment)  # new writes must not depend on it
         return result
 
@@ -76,15 +75,20 @@ class StripeVerifier:
         for location in self._locations(stripe, profile):
             await self._read(stripe, location, length, good, bad, failed)
         unknown = {place for place, error in failed.items() if not isinstance(error, Tiered)}
-        downloaded = await self._read_object(stripe, failed, good, bad)
+        damaged = list(bad)
+        derived = await self._read_object(stripe, failed, good, bad)
         result.bytes_read = sum(map(len, good.values()))
         columns: dict[int, bytes] = {}
-        for (_, index), fragment in (good | downloaded).items():
+        for (_, index), fragment in (good | derived).items():
             columns.setdefault(index, fragment)
-        if len(columns) < (1 if profile.data == 1 else profile.data):
-            await self._report_loss(stripe, profile, columns, bad, unknown, result)
-            return result
-        choice = await self._threads.run(choose, stripe, profile, good | downloaded)
+        if len(columns) < profile.data:
+            read = partial(self._peers.get_range, stripe.segment)
+            salvaged = await salvage(read, columns, damaged, profile, stripe.segment_length)
+            if salvaged is None:
+                await self._report_loss(stripe, profile, columns, bad, unknown, result)
+                return result
+            derived = {(0, index): bytes(fragment) for index, fragment in enumerate(salvaged)}
+        choice = await self._threads.run(choose, stripe, profile, good | derived)
         if choice is None:
             result.findings.append(
                 self._finding(

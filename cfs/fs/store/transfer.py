@@ -14,6 +14,7 @@ checksums differ from those that another node read back from its disk.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from functools import partial
 from hashlib import blake2b
 from typing import Protocol
 
@@ -53,6 +54,7 @@ from cfs.fs.store.jobs import Delete
 from cfs.fs.store.locator import held, locate, on_each, searching
 from cfs.fs.store.peers import stub_among
 from cfs.fs.store.read_back import read_back
+from cfs.fs.store.salvage import Location, damaged_among, salvage
 from cfs.fs.store.separation import Stack
 from cfs.net.handlers import Context, Handler, handles
 from cfs.net.ports import Calls, Threads
@@ -79,6 +81,7 @@ _HOP_BYTES = 256 << 10
 
 Buffer = bytes | bytearray | memoryview
 _Key = tuple[bytes, int]
+_Failures = dict[Location, CfsError]
 _Stock = tuple[int, set[int]]
 """A segment's number of data fragments, and the indexes of it that a node would keep."""
 
@@ -243,7 +246,7 @@ class Transfers:
     async def _obtain(self, wanted: Fetch) -> Buffer | Stub:
         """Copy a fragment from a node that has it, or rebuild it from the segment's other ones."""
         profile = Profile(wanted.data, wanted.parity)
-        failed: list[CfsError] = []
+        failed: _Failures = {}
         for node, index in wanted.holders:
             if profile.data == 1 or index == wanted.index:
                 payload = await self._get(node, wanted, index, failed)
@@ -257,9 +260,19 @@ class Transfers:
                 if wanted.segment_length < _HOP_BYTES:
                     return rebuild(wanted.index, columns, profile)
                 return await self._threads.run(rebuild, wanted.index, columns, profile)
-        if self._tier is not None and (stub := stub_among(failed)) is not None:
+        if self._tier is not None and (stub := stub_among(failed.values())) is not None:
             return stub.for_fragment(wanted.index)
-        for error in failed:
+        return await self._salvage(wanted, columns, failed)
+
+    async def _salvage(
+        self, wanted: Fetch, columns: Mapping[int, Buffer], failed: _Failures
+    ) -> Buffer:
+        """Rebuild a fragment from the good blocks of damaged ones. Raises NotFound, Unavailable."""
+        profile = Profile(wanted.data, wanted.parity)
+        read, damaged = partial(self._read, wanted.segment), damaged_among(failed)
+        if salvaged := await salvage(read, columns, damaged, profile, wanted.segment_length):
+            return salvaged[wanted.index]
+        for error in failed.values():
             if not isinstance(error, NotFound | Corrupt):
                 raise Unavailable(f"{_name(wanted)} cannot be fetched now: {error}")
         raise NotFound(
@@ -267,7 +280,7 @@ class Transfers:
             f"{profile.data} needed are left"
         )
 
-    async def _columns(self, wanted: Fetch, need: int, failed: list[CfsError]) -> dict[int, Buffer]:
+    async def _columns(self, wanted: Fetch, need: int, failed: _Failures) -> dict[int, Buffer]:
         """Read `need` other fragments of the segment, or all that can be read."""
         columns: dict[int, Buffer] = {}
         untried = [holder for holder in wanted.holders if holder[1] != wanted.index]
@@ -285,32 +298,37 @@ class Transfers:
             untried = [h for h in untried if h[1] not in columns and h not in chosen.values()]
         return columns
 
-    async def _get(
-        self, node: int, wanted: Fetch, index: int, failed: list[CfsError]
-    ) -> Buffer | None:
-        """Read a whole fragment of another node, or from a failing disk of this one."""
+    async def _get(self, node: int, wanted: Fetch, index: int, failed: _Failures) -> Buffer | None:
+        """Read a whole fragment, or note the error."""
         length = erasure.fragment_length(wanted.segment_length, Profile(wanted.data, wanted.parity))
         try:
-            if node == self._node_id:
-                payload = await self._read_local(wanted.segment, index)
-            else:
-                request = GetFragment(segment=wanted.segment, index=index, background=True)
-                _, payload = await self._calls.call(node, STORE_GET, request, timeout_s=GET_S)
+            payload = await self._read(wanted.segment, (node, index))
         except CfsError as error:
-            failed.append(error)
+            failed[node, index] = error
             return None
         if len(payload) != length:
-            failed.append(Corrupt(f"{len(payload)} bytes of {_name(wanted)}, not {length}"))
+            failed[node, index] = Corrupt(f"{len(payload)} bytes of {_name(wanted)}, not {length}")
             return None
         return payload
 
-    async def _read_local(self, segment: bytes, index: int) -> Buffer:
+    async def _read(
+        self, segment: bytes, location: Location, at: int = 0, length: int = 0
+    ) -> Buffer:
+        """Read from another node, or from a failing disk of this one; by default to the end."""
+        node, index = location
+        if node != self._node_id:
+            request = GetFragment(
+                segment=segment, index=index, offset=at, length=length, background=True
+            )
+            payload: Buffer
+            _, payload = await self._calls.call(node, STORE_GET, request, timeout_s=GET_S)
+            return payload
         with searching(self._committers()):
             if (located := await locate(self._committers, segment, index)) is None:
                 raise NotFound(f"fragment {segment.hex()}.{index} is not here")
-            committer, length = located.committer, located.entry.payload_length
+            committer, length = located.committer, length or located.entry.payload_length
             async with committer.elevator.turn(located.entry):
-                return (await committer.read(committer.disk.read, segment, index, 0, length))[1]
+                return (await committer.read(committer.disk.read, segment, index, at, length))[1]
 
     # --- fencing and dropping
 

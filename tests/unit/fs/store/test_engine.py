@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import itertools
 import random
 from unittest.mock import Mock
 
@@ -221,14 +222,13 @@ def test_a_flipped_payload_bit_is_corrupt_counted_and_repairable():
     assert listing(disk) == [(1, 0), (2, 0)]
 
 
-@pytest.mark.parametrize("place", [20, 64 + 8 + 50_000])  # in the segment id; in the payload
-def test_a_damaged_record_in_the_middle_is_skipped_and_reported(place: int):
+def test_a_damaged_header_in_the_middle_is_skipped_and_reported():
     rig = Rig()
     disk = rig.open()
     for number in range(1, 6):
         store(disk, make_put(number, noise(number, 100_000)))
     disk.close()
-    rig.directory.flip("00000001.volume", 25 * 4096 + place)
+    rig.directory.flip("00000001.volume", 25 * 4096 + 20)  # in the segment id
     rig.store.durable.clear()
     rig.store.crash()
     disk = rig.open()
@@ -240,6 +240,62 @@ def test_a_damaged_record_in_the_middle_is_skipped_and_reported(place: int):
     store(disk, make_put(2, noise(2, 100_000), repair=True))
     disk.close()
     assert read(rig.open(), 2) == noise(2, 100_000)
+
+
+@pytest.mark.parametrize("damaged", [2, 3])
+@pytest.mark.parametrize("index_is", ["lost", "outdated"])
+def test_a_replay_keeps_the_good_blocks_of_a_damaged_fragment(damaged, index_is):
+    rig = Rig()
+    disk = rig.open()
+    for number in (1, 2, 3):
+        store(disk, make_put(number, noise(number, 100_000)))
+    entry = disk.find(segment_of(damaged), 0)[1]
+    rig.directory.flip("00000001.volume", entry.payload_at + 70_000)
+    if index_is == "lost":
+        rig.store.durable.clear()
+    rig.crash()
+    disk = rig.open()
+    assert disk.counts().suspects == [(segment_of(damaged), 0)]
+    disk.close()
+    disk = rig.open()
+    assert disk.counts().lost_ms
+    good = disk.read(segment_of(damaged), 0, 0, 65_536)[1]
+    assert bytes(good) == noise(damaged, 100_000)[:65_536]
+    with pytest.raises(Corrupt):
+        read(disk, damaged)
+
+
+def test_an_interrupted_repair_leaves_the_good_blocks():
+    payload = noise(1, 100_000)
+    for nth, code, seed in itertools.product(range(1, 9), (errno.EIO, errno.ENOSPC), range(4)):
+        rig = Rig()
+        disk = rig.open()
+        store(disk, make_put(1, payload))
+        disk.checkpoint()
+        rig.directory.flip("00000001.volume", 70_000)
+        rig.directory.fail(nth, code, for_ever=code == errno.EIO)
+        disk.commit([make_put(1, payload, repair=True)], ())
+        rig.crash(seed)
+        assert bytes(rig.open().read(segment_of(1), 0, 0, 65_536)[1]) == payload[:65_536]
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_a_rebuild_does_not_take_an_erased_fragment_for_a_deleted_one(is_running):
+    rig = Rig()
+    disk = rig.open()
+    for number in (1, 2, 3):
+        store(disk, make_put(number, noise(number, 100_000)))
+    assert not disk.counts().lost_ms, "a new disk has lost nothing"
+    disk.log.punch(1, 25 * 4096, 25 * 4096)
+    if is_running:
+        disk.rebuild()
+    else:
+        disk.close()
+        rig.store.durable.clear()
+        rig.store.crash()
+        disk = rig.open()
+    assert listing(disk) == [(1, 0), (3, 0)]
+    assert disk.counts().lost_ms
 
 
 def test_rebuilding_the_index_of_a_running_disk_truncates_nothing():
@@ -293,8 +349,12 @@ def test_an_unfinished_tail_counts_as_a_loss_only_without_the_index(zeroed, inde
         rig.store.durable.clear()
         rig.store.crash()
     disk = rig.open()
-    assert [number for number, _ in listing(disk)] == [1]
+    has_good_blocks = index_lost and zeroed > 0  # it may have been acknowledged
+    assert [number for number, _ in listing(disk)] == [1, 2][: 1 + has_good_blocks]
     assert bool(disk.counts().lost_ms) == index_lost
+    store(disk, make_put(2, noise(2, 100_000)))  # the client repeats its request
+    rig.crash()
+    assert read(rig.open(), 2) == noise(2, 100_000)
 
 
 @pytest.mark.parametrize("place", [0, 20, 66, 50_000])
@@ -307,7 +367,7 @@ def test_a_corrupt_last_record_is_a_loss_also_if_the_start_is_interrupted(place)
             rig.open()
         rig.crash()
         disk = rig.open()
-        assert listing(disk) == [(1, 0)]
+        assert listing(disk) == [(1, 0), (2, 0)][: 1 + (place == 50_000)]  # in the payload
         assert disk.counts().lost_ms
 
 

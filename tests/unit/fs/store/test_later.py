@@ -78,7 +78,8 @@ def test_a_later_record_keeps_its_disk_out_of_use_and_is_not_lost(
     monkeypatch.setattr("cfs.fs.store.scan.decode_header", both)
     disk = rig.open()
     assert whole(disk)
-    assert disk.counts().lost == disk.counts().lost_ms == 0
+    assert disk.counts().lost == 0
+    assert bool(disk.counts().lost_ms) == index_lost, "a rebuild cannot rule out a loss"
 
 
 def test_a_flipped_version_is_damage(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -56,7 +56,7 @@ WRITES = {
     "replacement": (
         FRAGMENT,
         lambda _: replace(make_put(1, b"right"), replace=True),
-        "tombstone fragment sync release punch",
+        f"fragment {EXCHANGE}",
     ),
     "eviction": (FRAGMENT, lambda disk: swap(disk, STUB), f"stub {EXCHANGE}"),
     "recall": (STUB, lambda disk: swap(disk, FRAGMENT), f"fragment {EXCHANGE}"),
@@ -67,7 +67,7 @@ WRITES = {
 }
 
 
-def test_an_intact_record_is_deleted_only_after_its_successor_is_durable():
+def test_a_record_is_deleted_only_after_its_successor_is_durable():
     for name, (stored, job, expected) in WRITES.items():
         _, disk = with_fragment()
         store(disk, swap(disk, stored))

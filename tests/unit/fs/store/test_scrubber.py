@@ -8,12 +8,12 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from cfs.core.api.scrub import Stripe
+from cfs.core.api.scrub import Stripe, VerifyFragments
 from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import Corrupt, NotFound, Unavailable
 from cfs.core.segment import container
 from cfs.fs.store.committer import Committer
-from cfs.fs.store.disk_scrubber import UNREPAIRED_S
+from cfs.fs.store.disk_scrubber import REPLAYED_ATTEMPTS, UNREPAIRED_S
 from cfs.fs.store.scrubber import Scrubber
 from cfs.fs.store.stripes import StripeVerifier
 from tests.unit.fs.store.rig import Rig, make_put, segment_of, store
@@ -47,6 +47,9 @@ class Peers:
             return PAYLOAD
         raise self.error("no good fragment")
 
+    async def get_range(self, *_):
+        raise self.error("no good block")
+
     async def rebuild(self, *_):
         self.rebuilds += 1
         self.on_read()
@@ -56,12 +59,15 @@ class Peers:
         self.forgotten.append(segment)
 
 
-def with_damaged_fragment(peers, body):
+def with_damaged_fragment(peers, body, *, is_replayed=False):
     """Run a function beside the scrubber of a node whose only fragment is damaged."""
     rig = Rig()
     disk = rig.open()
     store(disk, make_put(1, PAYLOAD))
     rig.directory.flip("00000001.volume", 64 + 16 + 70_000)
+    if is_replayed:
+        rig.crash()
+        disk = rig.open()
 
     async def main():
         committer = Committer(disk, Threads())
@@ -112,6 +118,30 @@ def test_a_segment_that_cannot_be_repaired_leaves_the_dedupe_index(error, lost):
     assert (peers.rebuilds, peers.forgotten) == (1, [SEGMENT] * lost)
 
 
+@pytest.mark.parametrize(("error", "lost"), [(Corrupt, 1), (Unavailable, 0)])
+def test_a_scrub_that_only_reports_removes_a_lost_segment_from_the_dedupe_index(error, lost):
+    peers = Peers(error)
+
+    async def body(scrubber, _nursery):
+        request = VerifyFragments(after=b"", after_index=0, bytes_max=1 << 20, repair=False)
+        reply = await scrubber.handlers["store.verify"](None, request, b"")
+        assert len(reply.findings) == 1
+
+    with_damaged_fragment(peers, body)
+    assert peers.forgotten == [SEGMENT] * lost
+
+
+@pytest.mark.parametrize("is_replayed", [True, False])
+def test_damage_that_a_replay_finds_is_repaired_without_a_read(is_replayed):
+    peers = Peers(Unavailable)
+
+    async def body(_scrubber, _nursery):
+        await trio.sleep(2 * REPLAYED_ATTEMPTS * UNREPAIRED_S)
+
+    with_damaged_fragment(peers, body, is_replayed=is_replayed)
+    assert peers.rebuilds == REPLAYED_ATTEMPTS * is_replayed
+
+
 @pytest.mark.parametrize("repair", [True, False])
 @pytest.mark.parametrize(("error", "lost"), [(Corrupt, 1), (None, 1), (Unavailable, 0)])
 def test_a_deep_scrub_removes_a_lost_segment_from_the_dedupe_index(error, lost, repair):
@@ -122,7 +152,7 @@ def test_a_deep_scrub_removes_a_lost_segment_from_the_dedupe_index(error, lost, 
     verifier = StripeVerifier(peers=peers, threads=Threads())
     result = trio.run(lambda: verifier.verify(stripe, repair=repair))
     assert len(result.findings) == lost
-    assert peers.forgotten == [SEGMENT] * (lost and repair)
+    assert peers.forgotten == [SEGMENT] * lost
 
 
 class Copies(Peers):
