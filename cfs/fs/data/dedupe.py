@@ -94,7 +94,12 @@ class Dedupe:
         return hits
 
     def protects(self, ref: ChunkRef, storage_class: str) -> bool:
-        """Return whether a stored chunk is in a storage class, or in a stronger one."""
+        """Return whether a stored chunk is as safe as a new copy in a storage class would be.
+
+        A new copy avoids the nodes that are down, so the stored one must not depend on any.
+        """
+        if not self._is_recent(ref) and not self._has_live_holders(ref):
+            return False
         cluster_map = self._nodes.map
         if not cluster_map.classes:
             return True
@@ -171,6 +176,16 @@ class Dedupe:
                 )
         except CfsError:
             self._mute(node)
+
+    def _is_recent(self, ref: ChunkRef) -> bool:
+        recent, _ = self._recent.get(chunk_key(ref.chunk_id, ref.key_version), _UNKNOWN)
+        return recent is not None and recent.segment == ref.segment
+
+    def _has_live_holders(self, ref: ChunkRef) -> bool:
+        members = self._nodes.members(ref.segment)
+        if ref.data > 1:  # a copy of a replicated segment can be on any member
+            members = members[: ref.data + ref.parity]
+        return all(self._nodes.live(node) for node in members if node)
 
     def _owners(self, chunk_ids: Sequence[bytes]) -> list[int | None]:
         """Return each chunk's index node, or None if that is unavailable."""

@@ -226,6 +226,34 @@ def test_a_spare_node_keeps_segments_coded_while_one_is_down() -> None:
     run(main)
 
 
+@pytest.mark.parametrize("size", [20_000, 300_000])
+@pytest.mark.parametrize("down", range(1, 6))
+def test_a_duplicate_does_not_depend_on_a_node_that_is_down(down: int, size: int) -> None:
+    cluster = Cluster(5, Profile(2, 1))
+    data = noise(size)
+
+    async def main() -> None:
+        [old] = await cluster.uploader().write([Run(0, data)])
+        holders = cluster.holders(old[0].segment)
+        nodes = list(cluster.map.nodes)
+        nodes[down - 1] = msgspec.structs.replace(nodes[down - 1], state=NodeState.DOWN)
+        cluster.map = msgspec.structs.replace(cluster.map, nodes=tuple(nodes))
+        cluster.nodes[down].down = True
+        uploader = cluster.uploader(session=2)
+        [new] = await uploader.write([Run(0, data)])
+        await _survives_any_losses(cluster, new, data)
+        if down in holders:
+            assert old[0].segment not in {extent.segment for extent in new}
+        elif down not in uploader.nodes.members(old[0].segment):
+            indexed = await uploader.find([extent.chunk_id for extent in old])
+            assert {e.chunk_id for e in new if e.segment == old[0].segment} == {
+                chunk_id for chunk_id, ref in indexed.items() if ref.segment == old[0].segment
+            }
+        assert await uploader.write([Run(0, data)]) == [new], "its own recent copy is used"
+
+    run(main)
+
+
 def test_node_marked_down_in_the_map_is_skipped() -> None:
     cluster = Cluster(3, Profile(2, 1))
     nodes = list(cluster.map.nodes)
