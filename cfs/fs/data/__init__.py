@@ -8,6 +8,7 @@
     native_writer    encodes and sends a segment on the native engine's threads
     references       verifies entries of the dedupe index
     tables           checks references against the chunk tables of segments
+    holders          checks that a duplicate's segment has all its fragments
     dedupe           queries and updates the index of stored chunks
     fetcher          turns extents into verified plaintext; the chunk cache
     disk_cache       the persistent cache of ciphertext: threads, timeouts, write queue

@@ -13,7 +13,7 @@ again.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import msgspec
 import trio
@@ -25,6 +25,7 @@ from cfs.core.errors import CfsError
 from cfs.core.ids import chunk_key, first_key_version, volume_of_key, volume_of_segment
 from cfs.core.place import classes
 from cfs.fs.data.fragment_client import FragmentClient
+from cfs.fs.data.holders import Holders
 from cfs.fs.data.nodes import Nodes
 from cfs.fs.data.references import References
 from cfs.net.caches import cache_limit
@@ -56,6 +57,7 @@ class Dedupe:
         self._client = client
         self._nodes = nodes
         self._references = references
+        self._holders = Holders(client, nodes)
         self._recent: OrderedDict[bytes, tuple[ChunkRef, float]] = OrderedDict()
         self._forgotten: OrderedDict[bytes, None] = OrderedDict()
         self._mute_until: dict[int, float] = {}
@@ -93,13 +95,23 @@ class Dedupe:
         self.hits += len(hits)
         return hits
 
-    def protects(self, ref: ChunkRef, storage_class: str) -> bool:
-        """Return whether a stored chunk is as safe as a new copy in a storage class would be.
+    async def safe(
+        self, hits: Mapping[bytes, ChunkRef], storage_class: str
+    ) -> dict[bytes, ChunkRef]:
+        """Return the hits that are as safe as a new copy in a storage class would be."""
+        fitting = {c: ref for c, ref in hits.items() if self._protects(ref, storage_class)}
+        doubtful = {c: ref for c, ref in fitting.items() if not self._is_recent(ref)}
+        complete = await self._holders.complete(doubtful.values())
+        return {
+            c: ref for c, ref in fitting.items() if c not in doubtful or ref.segment in complete
+        }
 
-        A new copy avoids the nodes that are down, so the stored one must not depend on any.
-        """
-        if not self._is_recent(ref) and not self._has_live_holders(ref):
-            return False
+    def _is_recent(self, ref: ChunkRef) -> bool:
+        recent, _ = self._recent.get(chunk_key(ref.chunk_id, ref.key_version), _UNKNOWN)
+        return recent is not None and recent.segment == ref.segment
+
+    def _protects(self, ref: ChunkRef, storage_class: str) -> bool:
+        """Return whether a stored chunk is in a storage class, or in a stronger one."""
         cluster_map = self._nodes.map
         if not cluster_map.classes:
             return True
@@ -176,16 +188,6 @@ class Dedupe:
                 )
         except CfsError:
             self._mute(node)
-
-    def _is_recent(self, ref: ChunkRef) -> bool:
-        recent, _ = self._recent.get(chunk_key(ref.chunk_id, ref.key_version), _UNKNOWN)
-        return recent is not None and recent.segment == ref.segment
-
-    def _has_live_holders(self, ref: ChunkRef) -> bool:
-        members = self._nodes.members(ref.segment)
-        if ref.data > 1:  # a copy of a replicated segment can be on any member
-            members = members[: ref.data + ref.parity]
-        return all(self._nodes.live(node) for node in members if node)
 
     def _owners(self, chunk_ids: Sequence[bytes]) -> list[int | None]:
         """Return each chunk's index node, or None if that is unavailable."""

@@ -195,7 +195,7 @@ class Flow:
         """Find the chunks that are stored already, with the protection that this upload needs."""
         dedupe = self._engine.dedupe
         hits = await dedupe.find(chunk_ids, self._avoid, volume)
-        return {c: ref for c, ref in hits.items() if dedupe.protects(ref, self._storage_class)}
+        return await dedupe.safe(hits, self._storage_class)
 
     def _end(self) -> None:
         """Release an upload's share of the in-flight byte limit, and drop its progress callback."""

@@ -227,29 +227,26 @@ def test_a_spare_node_keeps_segments_coded_while_one_is_down() -> None:
 
 
 @pytest.mark.parametrize("size", [20_000, 300_000])
-@pytest.mark.parametrize("down", range(1, 6))
-def test_a_duplicate_does_not_depend_on_a_node_that_is_down(down: int, size: int) -> None:
+@pytest.mark.parametrize("fault", ["down", "hung", "emptied"])
+@pytest.mark.parametrize("node", range(1, 6))
+def test_a_duplicate_is_used_only_if_its_segment_has_all_fragments(node, fault, size) -> None:
     cluster = Cluster(5, Profile(2, 1))
     data = noise(size)
 
     async def main() -> None:
         [old] = await cluster.uploader().write([Run(0, data)])
-        holders = cluster.holders(old[0].segment)
-        nodes = list(cluster.map.nodes)
-        nodes[down - 1] = msgspec.structs.replace(nodes[down - 1], state=NodeState.DOWN)
-        cluster.map = msgspec.structs.replace(cluster.map, nodes=tuple(nodes))
-        cluster.nodes[down].down = True
-        uploader = cluster.uploader(session=2)
+        segment = old[0].segment
+        is_holder = node in cluster.holders(segment)
+        if fault == "emptied":
+            cluster.nodes[node].fragments.clear()
+        else:
+            setattr(cluster.nodes[node], fault, True)
+        indexed = await cluster.uploader(session=2).find([extent.chunk_id for extent in old])
+        uploader = cluster.uploader(session=3)
         [new] = await uploader.write([Run(0, data)])
+        reused = {extent.chunk_id for extent in new if extent.segment == segment}
+        assert reused == (set() if is_holder else indexed.keys())
         await _survives_any_losses(cluster, new, data)
-        if down in holders:
-            assert old[0].segment not in {extent.segment for extent in new}
-        elif down not in uploader.nodes.members(old[0].segment):
-            indexed = await uploader.find([extent.chunk_id for extent in old])
-            assert {e.chunk_id for e in new if e.segment == old[0].segment} == {
-                chunk_id for chunk_id, ref in indexed.items() if ref.segment == old[0].segment
-            }
-        assert await uploader.write([Run(0, data)]) == [new], "its own recent copy is used"
 
     run(main)
 
