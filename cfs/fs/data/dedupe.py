@@ -100,11 +100,13 @@ class Dedupe:
     ) -> dict[bytes, ChunkRef]:
         """Return the hits that are as safe as a new copy in a storage class would be."""
         fitting = {c: ref for c, ref in hits.items() if self._protects(ref, storage_class)}
-        doubtful = {c: ref for c, ref in fitting.items() if not self._is_recent(ref)}
+        return await self.complete(fitting)
+
+    async def complete(self, hits: Mapping[bytes, ChunkRef]) -> dict[bytes, ChunkRef]:
+        """Return the hits whose segments have all their fragments."""
+        doubtful = {c: ref for c, ref in hits.items() if not self._is_recent(ref)}
         complete = await self._holders.complete(doubtful.values())
-        return {
-            c: ref for c, ref in fitting.items() if c not in doubtful or ref.segment in complete
-        }
+        return {c: ref for c, ref in hits.items() if c not in doubtful or ref.segment in complete}
 
     def _is_recent(self, ref: ChunkRef) -> bool:
         recent, _ = self._recent.get(chunk_key(ref.chunk_id, ref.key_version), _UNKNOWN)

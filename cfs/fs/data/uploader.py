@@ -240,9 +240,15 @@ class Uploader:
             with suppress(CfsError):
                 cipher.learn(await self._keys())
 
-    async def find(self, chunk_ids: Sequence[bytes], volume: int = 0) -> dict[bytes, ChunkRef]:
-        """Look up a volume's chunks in the dedupe index; a miss does not prove their absence."""
-        return await self.dedupe.find(chunk_ids, volume=volume)
+    async def find(
+        self, chunk_ids: Sequence[bytes], volume: int = 0, *, complete: bool = True
+    ) -> dict[bytes, ChunkRef]:
+        """Look up a volume's chunks in the dedupe index; a miss does not prove their absence.
+
+        With `complete`, a segment that lacks a fragment is a miss.
+        """
+        hits = await self.dedupe.find(chunk_ids, volume=volume)
+        return await self.dedupe.complete(hits) if complete else hits
 
     def inline(self, offset: int, data: Buffer, volume: int = 0) -> Extent:
         """Encrypt up to 256 KiB (normally 16 KiB) into an extent embedded in metadata."""

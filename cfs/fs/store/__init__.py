@@ -23,6 +23,7 @@
     disk_scrubber  does that for one disk, in the order of its logs
     verify     checks one fragment on disk against the index
     repairer   rewrites a damaged fragment
+    salvage    rebuilds fragments from the good blocks of damaged ones
     stripes    deep scrub: verifies a segment across all its fragments
     peers      reads and writes fragments on other storage nodes, for repair
     reporter   sends scrub findings to the root group

@@ -27,6 +27,7 @@ from cfs.fs.root.sites.settings import SettingsMerge
 from cfs.fs.root.sites.source import Source
 from cfs.fs.root.sites.state import SiteState
 from cfs.fs.root.storage.segments.locator import Locator
+from cfs.fs.root.storage.segments.rescuer import Rescuer
 from cfs.fs.root.storage.segments.rewriter import DataPath
 from cfs.net.workers import Worker
 
@@ -71,6 +72,9 @@ class SiteReplication:
             runtime, connect=connect, settings=settings, reviews=reviews
         )
         locator, self._refetcher = _chunk_search(runtime, data, connect)
+        self._rescuer = Rescuer(
+            replica=replica, view=runtime.view, shards=shards, locator=locator, data=data
+        )
         missing = MissingData(
             replica=replica,
             locator=locator,
@@ -136,6 +140,7 @@ class SiteReplication:
             on_elected=[self.follower.begin],
             notes=self.follower.lacking_classes,
             workers=[
+                Duty(self._rescuer.worker, self._rescuer.run),
                 Duty(worker, self.follower.run, Scope.SECONDARY),
                 Duty(self.source.worker, self.source.watch, Scope.PRIMARY),
                 Duty(self._overruling.worker, self._overruling.watch, Scope.SECONDARY),

@@ -241,7 +241,9 @@ def test_a_duplicate_is_used_only_if_its_segment_has_all_fragments(node, fault, 
             cluster.nodes[node].fragments.clear()
         else:
             setattr(cluster.nodes[node], fault, True)
-        indexed = await cluster.uploader(session=2).find([extent.chunk_id for extent in old])
+        ids = [extent.chunk_id for extent in old]
+        indexed = await cluster.uploader(session=2).find(ids, complete=False)
+        assert await cluster.uploader(session=2).find(ids) == ({} if is_holder else indexed)
         uploader = cluster.uploader(session=3)
         [new] = await uploader.write([Run(0, data)])
         reused = {extent.chunk_id for extent in new if extent.segment == segment}

@@ -11,6 +11,7 @@ import trio
 
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.store import FragmentInfo, ListFragmentsReply
+from cfs.core.ids import in_volume
 from cfs.core.kv import MemoryStore
 from cfs.core.root import findings
 from cfs.fs.root.cluster.health.census import Census
@@ -86,3 +87,30 @@ def test_a_group_waits_for_a_node_that_may_have_the_only_copy_of_an_uncommitted_
     inventory._without_fragments = none_referenced
     waiting = trio.run(inventory.find_unlisted, SimpleNamespace(), [0], (2, 3))
     assert waiting == ({0: "recent writes may need 1: start it"} if waits else {})
+
+
+@pytest.mark.parametrize("exception", ["", "accepted", "garbage", "volume", "no member leaves"])
+def test_a_working_member_stays_while_it_has_good_blocks_of_a_lost_segment(exception) -> None:
+    segment = in_volume(bytes(15) + b"s", 7 if exception == "volume" else 0)
+    replica = AsyncMock(state=MemoryStore(), now_ms=lambda: 1)
+    replica.propose.side_effect = lambda command: findings.note(replica.state, command)
+    known = SimpleNamespace(accepted={segment} if exception == "accepted" else set())
+    fragments = AsyncMock()
+    fragments.garbage.return_value = {segment} if exception == "garbage" else set()
+    inventory = Inventory(
+        replica=replica,
+        view=SimpleNamespace(
+            map=SimpleNamespace(moves=(), holders=lambda _group: (1, 2, 3)),
+            node=lambda _node: SimpleNamespace(state=NodeState.IN),
+        ),
+        census=AsyncMock(shortfalls=lambda: known, absent=set, unconfirmed=set),
+        fragments=fragments,
+        shards=AsyncMock(),
+        sweep=AsyncMock(),
+    )
+    leaving = [] if exception == "no member leaves" else [0]
+    context = SimpleNamespace(findings=0)
+    waiting = trio.run(
+        lambda: inventory.judge(context, {0: [segment]}, (1, 2, 3), were_read=True, leaving=leaving)
+    )
+    assert list(waiting) == ([] if exception else [0])

@@ -97,7 +97,9 @@ class Cluster(test_compactor.Cluster):
     def forget_entries(self, node: int, request: scrub.ForgetEntries) -> None:
         self.offered[node] -= set(request.segments)
 
-    async def find(self, chunk_ids: Sequence[bytes], _volume: int) -> dict[bytes, ChunkRef]:
+    async def find(
+        self, chunk_ids: Sequence[bytes], _volume: int, **_options
+    ) -> dict[bytes, ChunkRef]:
         await self._step()
         wanted = set(chunk_ids) if self.indexed else set()
         return {

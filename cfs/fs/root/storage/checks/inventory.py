@@ -20,6 +20,7 @@ import trio
 from cfs.core.api.cluster import NodeState
 from cfs.core.api.garbage import unpack_bitmap
 from cfs.core.errors import Malformed, Unavailable
+from cfs.core.ids import DEFAULT_VOLUME, volume_of_segment
 from cfs.core.meta.chunk_search import MISSING
 from cfs.core.place import classes
 from cfs.core.place.group import placement_group_of
@@ -65,11 +66,13 @@ class Inventory:
         listed: Collection[int],
         *,
         were_read: bool = False,
+        leaving: Collection[int] = (),
     ) -> dict[int, str]:
         """Record the loss of segments that the `listed` nodes cannot supply, by placement group.
 
         Returns the groups that must wait, with the reason. `were_read` means that enough fragments
-        are listed, but too few of them are intact.
+        are listed, but too few of them are intact. A working member is about to leave each group in
+        `leaving`, and would take the good blocks of its fragments out of the reach of readers.
         """
         garbage = await self._fragments.garbage([s for some in segments.values() for s in some])
         in_use = {group: sorted(set(some) - garbage) for group, some in segments.items()}
@@ -90,6 +93,9 @@ class Inventory:
             context.last_error = f"segment {lost[0].hex()} has too few fragments left"
         accepted = self._census.shortfalls().accepted if silent else frozenset()
         waiting: dict[int, str] = {}
+        for group in leaving:  # a tenant's losses hold up nothing
+            if any(volume_of_segment(s) == DEFAULT_VOLUME for s in set(in_use[group]) - accepted):
+                waiting[group] = "a damaged segment cannot be moved: see cfs admin findings"
         for group, nodes in silent.items():
             needed = set(in_use[group]) - (accepted if group in given_up else set())
             if nodes and needed:

@@ -76,6 +76,7 @@ class Judge(Protocol):
         listed: Collection[int],
         *,
         were_read: bool = False,
+        leaving: Collection[int] = (),
     ) -> dict[int, str]:
         """Record the loss of segments that the `listed` nodes cannot supply."""
         ...
@@ -406,7 +407,10 @@ class Mover:
             errors, unreadable = await self._fragments.fetch(context, wanted)
             failed |= errors
             if unreadable:
-                failed |= await self._judge.judge(context, unreadable, answering, were_read=True)
+                leaving = [g for g in unreadable if until_ms and slots[g].source in answering]
+                failed |= await self._judge.judge(
+                    context, unreadable, answering, were_read=True, leaving=leaving
+                )
             # Yielding only after some progress keeps a repair that is stuck from starving others.
             if after is not None and any(wanted.values()) and preempted and preempted():
                 raise Unavailable("suspended while more endangered data is repaired")

@@ -7,6 +7,7 @@ survey         finds the live chunks of segments
 compactor      rewrites the live chunks of mostly dead segments
 locator        finds the copies of chunks by id
 relocator      copies chunks to new segments and switches their references
+rescuer        moves the readable chunks of lost segments
 dispatcher     hands that copying to the storage nodes
 rechunker      rewrites file ranges that use only a small part of their chunks
 rewriter       re-encodes segments with the current erasure profile

@@ -354,7 +354,7 @@ class Relinker:
         for chunk_id, version in sorted(wanted):
             by_volume.setdefault(volume_of_key(version), []).append(chunk_id)
         for volume, chunk_ids in by_volume.items():
-            refs = (await self._index.find(chunk_ids, volume)).values()
+            refs = (await self._index.find(chunk_ids, volume, complete=False)).values()
             segments = {
                 ref.segment: Segment(ref.segment, Profile(ref.data, ref.parity), ref.segment_length)
                 for ref in refs

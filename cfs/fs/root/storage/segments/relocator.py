@@ -46,8 +46,13 @@ class Packs(Protocol):
         """Store encrypted chunks durably and return their locations."""
         ...
 
-    async def find(self, chunk_ids: Sequence[bytes], volume: int = 0) -> dict[bytes, ChunkRef]:
-        """Look up chunks in the dedupe index. The result is only a hint."""
+    async def find(
+        self, chunk_ids: Sequence[bytes], volume: int = 0, *, complete: bool = True
+    ) -> dict[bytes, ChunkRef]:
+        """Look up chunks in the dedupe index. The result is only a hint.
+
+        With `complete`, a segment that lacks a fragment is a miss.
+        """
         ...
 
     def forget(self, segments: Iterable[bytes]) -> None:
