@@ -44,6 +44,7 @@
     presence   the filter that tells from memory which segments a disk may hold
     buffered   the pairs of an index: its store, and the changes since the last checkpoint
     index_files  the files of those stores
+    watchdog   keeps a disk from waiting for a hung `storage.index_dir`
     encodings  lists the fragments that need re-encoding
     entry      the index entry of a fragment
     scan       reads a log record by record, skipping damage and holes

@@ -140,7 +140,8 @@ class Disk:
         self._directory = directory
         self._open_store = open_store
         self._files = files
-        self.dedupe = DedupeIndex(functools.partial(open_dedupe, disk_id))
+        watchdog = files.watchdog if files else None
+        self.dedupe = DedupeIndex(functools.partial(open_dedupe, disk_id), watchdog)
         self._allow(level)
         self._clock = clock
         self._write_lock = threading.Lock()

@@ -11,7 +11,8 @@ While `data.mdb` exists it is the fragment index, and `fragments.db` at most an 
 Its removal is the moment of conversion. All calls block, except `detach`.
 
 The files are reached by their paths, where the replacement of a hung disk may have been mounted.
-After `detach`, a thread that wakes up on the old disk can no longer change anything there.
+After `detach`, a thread that wakes up on the old disk can no longer change anything there. A
+file in `index_dir` is named after its disk and needs no such guard, which its hang would block.
 """
 
 from __future__ import annotations
@@ -20,12 +21,11 @@ import errno
 import functools
 import os
 import re
-import shutil
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeVar
 from weakref import WeakSet
 
 from cfs.core.errors import Refused, Unavailable
@@ -34,10 +34,12 @@ from cfs.fs.disk.real import is_read_only
 from cfs.fs.disk.whole import make_directory, remove_file, sync_directory, sync_file
 from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.kv.sqlite_store import SqliteStore, files_of
+from cfs.fs.store.watchdog import Watchdog
 
 OWN_FILES = re.compile(r"(data|lock)\.mdb|in-use|examined|(fragments|dedupe)\.db(-wal|-journal)?")
 """The names of all files that the stores create. Other files in the directory are left alone."""
 _DEDUPE = "dedupe.db"
+_COPY_BYTES = 1 << 20
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
@@ -85,6 +87,24 @@ class _SqliteIndex(SqliteStore):
             super().close()
 
 
+class _WatchedStore(SqliteStore):
+    """A store in `index_dir`, whose reads and writes show that the device answers."""
+
+    def __init__(self, watchdog: Watchdog, file: Path) -> None:
+        super().__init__(file, hints=True)
+        self._watchdog = watchdog
+
+    def write(self, changes: Iterable[tuple[bytes, bytes | None]], *, sync: bool) -> None:
+        """Apply puts and deletes, like any store."""
+        super().write(changes, sync=sync)
+        self._watchdog.note_progress()
+
+    def _query(self, statement: str, arguments: tuple[object, ...]) -> list[Any]:
+        rows = super()._query(statement, arguments)
+        self._watchdog.note_progress()
+        return rows
+
+
 def _by_path(
     method: Callable[Concatenate[IndexFiles, _P], _T],
 ) -> Callable[Concatenate[IndexFiles, _P], _T]:
@@ -106,8 +126,9 @@ class IndexFiles:
         """Whether the feature level allows a new fragment index in SQLite."""
         self.is_lmdb = False
         """Whether the open fragment index is in LMDB."""
+        self.watchdog = None if index_dir is None else Watchdog(index_dir)
+        """The watchdog of `index_dir`, if that is set."""
         self._directory = directory
-        self._index_dir = index_dir
         self._lmdb, self._sqlite = directory / "data.mdb", directory / "fragments.db"
         self._paths = _Paths()
 
@@ -159,20 +180,26 @@ class IndexFiles:
         remove_file(self._lmdb)
         self._remove_all_but(_DEDUPE, self._sqlite.name)
 
-    @_by_path
     def open_dedupe(self, disk_id: bytes, fresh: bool) -> Store:  # noqa: FBT001 - as above
         """Open the dedupe entries, first moving them to `index_dir` if that is new."""
-        file = own = self._directory / _DEDUPE
-        if self._index_dir is not None:
-            if not self._index_dir.is_dir():
-                raise Unavailable(f"{self._index_dir} is no directory: check storage.index_dir")
-            file = self._index_dir / f"{disk_id.hex()}.db"
-            if own.exists() and not fresh:
-                _copy(own, file)
+        own, watchdog = self._directory / _DEDUPE, self.watchdog
+        with self._paths.using():
+            if watchdog is None:
+                if fresh:
+                    _remove(own)
+                return _SqliteIndex(self._paths, own, hints=True)
+            if is_moving := own.exists() and not fresh:
+                SqliteStore(own, hints=True).close()  # merges its log
+        if not watchdog.directory.is_dir():
+            raise Unavailable(f"{watchdog.directory} is no directory: check storage.index_dir")
+        file = watchdog.directory / f"{disk_id.hex()}.db"
+        if is_moving:
+            _copy(own, file, watchdog)
+        with self._paths.using():
             _remove(own)
         if fresh:
             _remove(file)
-        return _SqliteIndex(self._paths, file, hints=True)
+        return _WatchedStore(watchdog, file)
 
     def _remove_all_but(self, *prefixes: str) -> None:
         with suppress(FileNotFoundError):
@@ -181,13 +208,14 @@ class IndexFiles:
                     path.unlink()
 
 
-def _copy(source: Path, target: Path) -> None:
+def _copy(source: Path, target: Path, watchdog: Watchdog) -> None:
     """Copy a store. One that has a bad sector is given up, like any damaged one."""
-    SqliteStore(source, hints=True).close()  # merges its log
     _remove(target)
     try:
         target.touch(mode=0o600)
-        shutil.copyfile(source, target)
+        with source.open("rb") as reader, target.open("wb") as writer:
+            while os.sendfile(writer.fileno(), reader.fileno(), None, _COPY_BYTES):
+                watchdog.note_progress()
         sync_file(target)
         sync_directory(target.parent)
     except OSError:

@@ -109,6 +109,8 @@ class DiskOpener:
         """For each served disk, the end of its committer."""
         self._detached: list[Disk] = []
         """The hung disks that have been replaced. They stay open and locked until the exit."""
+        self._left_behind: list[Disk] = []
+        """The disks that were closed while their dedupe indexes hung."""
         self.sharing = Sharing()
         self._listed: Sequence[OwnedDisk] | None = None
         """The list of disks as `open` has last read or written it; None before that."""
@@ -348,6 +350,7 @@ class DiskOpener:
         """Close and unlock all disks, and return the names of those that do not answer.
 
         These are left to tasks in `nursery`. This waits `CLOSE_S` for them, unless they are `hung`.
+        A hung `storage.index_dir` keeps no disk open, but is named too: it holds up the exit.
         """
 
         async def close_path(path: str) -> None:
@@ -369,6 +372,7 @@ class DiskOpener:
                 if disks.get(path) not in hung:
                     await end.wait()
         stuck = [self._paths[path].name for path, end in ends.items() if not end.is_set()]
+        stuck += {disk.dedupe.hung_directory for disk in self._left_behind} - {""}
         return stuck + [disk.name for disk in self._detached if self._is_in_use(disk)]
 
     async def _close(self, path: str) -> None:
@@ -380,6 +384,8 @@ class DiskOpener:
                 await self._disk_threads().run(disk.close)
             finally:
                 self._unlock(self._paths[path], handle)
+            if disk.dedupe.hung_directory:
+                self._left_behind.append(disk)
 
     # --- blocking
 

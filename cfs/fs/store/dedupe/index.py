@@ -8,28 +8,33 @@ are looked up (see `table`). After a hit, `preload` reads the entries that were 
 memory, so that data which is written again in the same order still finds its duplicates.
 
 A damaged table is discarded. One that cannot be opened or written is retried, and reported in
-`warning`. Neither affects the disk's fragments.
+`warning`. So is one in `storage.index_dir` that hangs (see `watchdog`). None of this affects the
+disk's fragments. New entries are dropped meanwhile, but removals wait in memory: an entry that
+outlives a lost segment would give a later write a reference to it.
 """
 
 from __future__ import annotations
 
+import functools
 import heapq
 import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import islice
+from typing import TypeVar
 
 from msgspec.structs import replace
 
 from cfs.core.api.store import ChunkRef
-from cfs.core.errors import CfsError, Corrupt, NoSpace, Unavailable
+from cfs.core.errors import CfsError, Corrupt, Unavailable
 from cfs.core.ids import CHUNK_ID_BYTES, chunk_key
 from cfs.core.kv import Store
 from cfs.fs.store.buffered import IndexDamaged
 from cfs.fs.store.dedupe.budget import Budget
 from cfs.fs.store.dedupe.legacy_table import LegacyTable
 from cfs.fs.store.dedupe.table import ID_BYTES, Table, is_hook
+from cfs.fs.store.watchdog import Hung, Watchdog
 from cfs.net.log import LOG
 
 FRESH_MAX = 20_000
@@ -43,19 +48,27 @@ SAMPLING_S = 60.0
 _LOOKUP_BURST_S = 0.25
 _HOOK_BURST_S = 1.0
 _CLOSING_BATCHES = 8
+_T = TypeVar("_T")
 
 
 class DedupeIndex:
-    """The entries of one disk. `open_store` opens its table, emptying it first if passed True."""
+    """The entries of one disk. `open_store` opens its table, emptying it first if passed True.
 
-    def __init__(self, open_store: Callable[[bool], Store]) -> None:
+    A table on another device than the disk has a `watchdog`.
+    """
+
+    def __init__(
+        self, open_store: Callable[[bool], Store], watchdog: Watchdog | None = None
+    ) -> None:
         self.legacy: LegacyTable | None = None
         """The entries in the fragment index, unless it has none and gets no more."""
         self.uses_table = False
         """Whether the feature level allows the table."""
         self.warning = ""
         self._open_store = open_store
+        self._watchdog = watchdog
         self._table: Table | None = None
+        self._bytes_used = 0
         self._is_damaged = self._is_closed = False
         self._lock, self._disk_lock = threading.Lock(), threading.Lock()
         self._fresh: dict[bytes, ChunkRef] = {}
@@ -97,6 +110,16 @@ class DedupeIndex:
     def is_sampling(self) -> bool:
         """Whether only hooks are looked up."""
         return self._ran_out and self._lookups.is_charged_within(SAMPLING_S)
+
+    @property
+    def hung_directory(self) -> str:
+        """The table's directory while a thread is left waiting for it, and else empty."""
+        watchdog = self._watchdog
+        return str(watchdog.directory) if watchdog and watchdog.is_hung else ""
+
+    def bytes_used(self) -> int:
+        """Return from memory the bytes of disk space that the table occupies."""
+        return self._bytes_used if self._table else 0
 
     def may_hold(self, key: bytes) -> bool:
         """Return whether the disk has ever had a chunk whose id starts with the same byte."""
@@ -145,6 +168,60 @@ class DedupeIndex:
 
     def find(self, keys: Iterable[bytes]) -> dict[bytes, ChunkRef]:
         """Look chunks up in the stored entries, as far as the budget allows."""
+        with suppress(CfsError):
+            return self._run(functools.partial(self._find, keys))
+        return {}
+
+    def preload(self, segment: bytes) -> None:
+        """Read the entries from a segment on into memory."""
+        with suppress(CfsError):
+            self._run(functools.partial(self._preload, segment))
+
+    def entries(self, after: bytes, limit: int) -> list[tuple[bytes, list[ChunkRef]]]:
+        """List the entries by segment, starting after the segment `after`.
+
+        The chunk ids of the table have only `ID_BYTES`. Raises IndexDamaged, Newer.
+        """
+        with suppress(_Unusable):
+            return self._run(functools.partial(self._entries, after, limit))
+        return []
+
+    def flush(self, *, urgently: bool = False) -> None:
+        """Store the changes, `urgently` beyond the budget. A failure drops new entries."""
+        with suppress(CfsError):
+            self._run(functools.partial(self._flush, urgently=urgently))
+
+    def convert(self, limit: int) -> None:
+        """Move about `limit` entries from `legacy` to the table, and drop `legacy` at the end.
+
+        Raises Unavailable, Newer.
+        """
+        self._run(functools.partial(self._convert, limit))
+
+    def close(self) -> None:
+        """Store the changes, and close the table. A hung one is closed when it answers."""
+        for _ in range(_CLOSING_BATCHES):
+            if self.dirty:
+                self.flush(urgently=True)
+        self._is_closed = True
+        with suppress(_Unusable):
+            self._run(self._close)
+
+    # --- private -------------------------------------------------------------------------------
+
+    def _run(self, work: Callable[[], _T]) -> _T:
+        """Run blocking work. A hang of the table's own device becomes `_Unusable`."""
+        if self._watchdog is None or not self.uses_table:
+            return work()
+        try:
+            return self._watchdog.run(work)
+        except Hung as error:
+            self.warning = str(error)
+            with self._lock:
+                self._fresh, self._fresh_keys = {}, {}
+            raise _Unusable(self.warning) from error
+
+    def _find(self, keys: Iterable[bytes]) -> dict[bytes, ChunkRef]:
         hits: dict[bytes, ChunkRef] = {}
         with suppress(CfsError), self._using():
             tables = [table for table in (self._table, self.legacy) if table is not None]
@@ -160,8 +237,7 @@ class DedupeIndex:
                     hits[key] = ref
         return hits
 
-    def preload(self, segment: bytes) -> None:
-        """Read the entries from a segment on into memory."""
+    def _preload(self, segment: bytes) -> None:
         with suppress(CfsError), self._using():
             if self._table is None or not self.wants_preload(segment):
                 return
@@ -173,11 +249,7 @@ class DedupeIndex:
                 while len(self._near) > NEAR_MAX:
                     self._near.popitem(last=False)
 
-    def entries(self, after: bytes, limit: int) -> list[tuple[bytes, list[ChunkRef]]]:
-        """List the entries by segment, starting after the segment `after`.
-
-        The chunk ids of the table have only `ID_BYTES`. Raises IndexDamaged, Newer.
-        """
+    def _entries(self, after: bytes, limit: int) -> list[tuple[bytes, list[ChunkRef]]]:
         start = after + b"\xff" * (CHUNK_ID_BYTES + 3) if after else b""
         page: dict[bytes, list[ChunkRef]] = {}
         with suppress(_Unusable), self._using():
@@ -195,54 +267,37 @@ class DedupeIndex:
                 page.setdefault(segment, []).extend([ref] if ref else [])
         return list(page.items())
 
-    def flush(self, *, urgently: bool = False) -> None:
-        """Store the changes, `urgently` beyond the budget. A failure drops new entries."""
+    def _flush(self, *, urgently: bool) -> None:
         with suppress(CfsError), self._using():
             self._store_changes()
             if self._table is not None:
                 self._table.settle(urgently=urgently)
+                self._measure(self._table)
             if self._table is not None or not self.uses_table:
                 self.warning = ""
 
-    def convert(self, limit: int) -> None:
-        """Move about `limit` entries from `legacy` to the table, and drop `legacy` at the end.
-
-        Raises Unavailable, Newer.
-        """
+    def _convert(self, limit: int) -> None:
         with self._using():
             if self._table is None:
                 raise _Unusable(self.warning)
-            if self.legacy is None or self.legacy.is_behind:
+            if (legacy := self.legacy) is None or legacy.is_behind:
                 return
             self._store_changes()
             rows: dict[bytes, list[ChunkRef]] = {}
-            for count, (segment, ref) in enumerate(self.legacy.rows(b"")):
+            for count, (segment, ref) in enumerate(legacy.rows(b"")):
                 if segment not in rows and count >= limit:
                     break
                 rows.setdefault(segment, []).extend([ref] if ref else [])
             self._table.change((), [ref for refs in rows.values() for ref in refs])
             self._table.settle()
-            self.legacy.change(rows, ())
+            self._measure(self._table)
+            legacy.change(rows, ())
             if not rows:
                 self.legacy = None
 
-    def bytes_used(self) -> int:
-        """Return the bytes of disk space that the table occupies."""
-        with suppress(OSError):
-            if table := self._table:
-                return table.store.bytes_used()
-        return 0
-
-    def close(self) -> None:
-        """Store the changes, and close the table."""
-        for _ in range(_CLOSING_BATCHES):
-            if self.dirty:
-                self.flush(urgently=True)
+    def _close(self) -> None:
         with self._disk_lock:
-            self._is_closed = True
             self._close_table()
-
-    # --- private -------------------------------------------------------------------------------
 
     @contextmanager
     def _using(self) -> Iterator[None]:
@@ -253,8 +308,12 @@ class DedupeIndex:
             if self.uses_table and self._table is None:
                 with suppress(_Unusable), self._noting_failures():
                     self._open_table()
-            with self._noting_failures():
-                yield
+            try:
+                with self._noting_failures():
+                    yield
+            finally:
+                if self._is_closed:  # `close` may have left this thread behind
+                    self._close_table()
 
     @contextmanager
     def _noting_failures(self) -> Iterator[None]:
@@ -283,6 +342,11 @@ class DedupeIndex:
         if table is not None:
             table.store.close()
 
+    def _measure(self, table: Table) -> None:
+        """Note the size here, because the disk's own measurement must not wait for this device."""
+        with suppress(OSError):
+            self._bytes_used = table.store.bytes_used()
+
     def _store_changes(self) -> None:
         with self._lock:
             refs, forgotten = list(self._fresh.values()), self._forgotten
@@ -296,9 +360,11 @@ class DedupeIndex:
         if self._table is not None:
             try:
                 self._table.change(forgotten, refs)
-            except NoSpace:  # deletions make room, and their entries must not stay behind
+            except (CfsError, OSError):  # the table still has the entries when it works again
                 self.forget_all(forgotten)
                 raise
+        elif self.uses_table:
+            self.forget_all(forgotten)
 
 
 class _Unusable(Unavailable):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import random
 
 import pytest
@@ -189,6 +190,29 @@ def test_a_full_disk_delays_removals_and_its_warning_ends_without_further_writes
     dedupe.flush()
     assert (dedupe.warning, dedupe.dirty) == ("", False)
     assert len(dedupe.entries(b"", 9)) == 1 - forgotten
+
+
+@pytest.mark.parametrize("fault", ["write", "open"])
+def test_a_removal_waits_until_a_failing_table_works_again(fault):
+    rig = Rig()
+    dedupe = rig.open().dedupe
+    dedupe.publish([ref(1, 1), ref(2, 2)])
+    dedupe.close()
+
+    def open_store(_fresh):
+        if fault == "open" and rig.dedupe_store.error:
+            raise rig.dedupe_store.error
+        return rig.dedupe_store
+
+    rig.dedupe_store.error = OSError(errno.EIO, "I/O error")
+    dedupe = opened(open_store)
+    dedupe.forget_all([segment_of(1)])
+    dedupe.flush()
+    assert "I/O error" in dedupe.warning
+    rig.dedupe_store.error = None
+    dedupe.flush()
+    assert look_up(dedupe, ref(1, 1), ref(2, 2)) == [None, ref(2, 2)]
+    assert not dedupe.dirty
 
 
 def test_the_table_moves_to_an_ssd_once_that_is_mounted(tmp_path):

@@ -7,7 +7,6 @@ import shutil
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 
@@ -105,12 +104,12 @@ def test_moved_dedupe_entries_include_their_log_and_replace_older_ones(own, ssd,
 
 
 def test_dedupe_entries_with_a_bad_sector_are_given_up(own, ssd, monkeypatch):
-    def copy_a_part(source, target):
-        Path(target).write_bytes(Path(source).read_bytes()[:1000])
+    def copy_a_part(target, source, _offset, _count):
+        os.write(target, os.read(source, 1000))
         raise OSError(errno.EIO, "bad sector")
 
     put(IndexFiles(own).open_dedupe(DISK_ID, False), b"chunk")
-    monkeypatch.setattr(shutil, "copyfile", copy_a_part)
+    monkeypatch.setattr(os, "sendfile", copy_a_part)
     assert keys_of(IndexFiles(own, ssd).open_dedupe(DISK_ID, False)) == []
 
 
