@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import os
 import sqlite3
 import threading
 from binascii import unhexlify
@@ -225,12 +226,18 @@ class SqliteStore:
         raise Corrupt(f"{self._file}: the value of key {key.hex()} fails its checksum", key=key)
 
     def _failure(self, error: Exception) -> CfsError | OSError:
-        code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT) & 0xFF
+        extended = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT)
+        code = extended & 0xFF
         if code == sqlite3.SQLITE_FULL:
             return NoSpace(f"{self._file}: no free space on the disk")
-        if code in _DAMAGE:
+        # SQLite also refuses to write a file whose header has a damaged version number.
+        is_refused = self._hints and extended == sqlite3.SQLITE_READONLY
+        if code in _DAMAGE or (is_refused and self._is_writable()):
             return Corrupt(f"{self._file} is damaged ({error}): rebuild it")
         return OSError(errno.EIO, str(error), str(self._file))
+
+    def _is_writable(self) -> bool:
+        return all(os.access(file, os.W_OK) for file in files_of(self._file) if file.exists())
 
 
 def files_of(file: Path) -> tuple[Path, ...]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import random
 
 import pytest
@@ -213,6 +214,27 @@ def test_a_removal_waits_until_a_failing_table_works_again(fault):
     dedupe.flush()
     assert look_up(dedupe, ref(1, 1), ref(2, 2)) == [None, ref(2, 2)]
     assert not dedupe.dirty
+
+
+@pytest.mark.parametrize("is_writable", [True, False])
+def test_a_header_that_forbids_writes_is_damage_unless_the_file_is_read_only(
+    tmp_path, monkeypatch, is_writable
+):
+    def open_store(fresh):
+        return IndexFiles(tmp_path).open_dedupe(DISK_ID, fresh)
+
+    open_store(fresh=True).close()
+    contents = bytearray((tmp_path / "dedupe.db").read_bytes())
+    contents[18] ^= 4  # the version of the format for writing
+    (tmp_path / "dedupe.db").write_bytes(contents)
+    monkeypatch.setattr(os, "access", lambda *_: is_writable)  # root ignores permissions
+    dedupe = opened(open_store)
+    for _ in range(3):
+        dedupe.publish([ref(1, 1)])
+        dedupe.flush()
+    assert look_up(dedupe, ref(1, 1)) == [ref(1, 1) if is_writable else None]
+    assert bool(dedupe.warning) != is_writable
+    dedupe.close()
 
 
 def test_the_table_moves_to_an_ssd_once_that_is_mounted(tmp_path):
