@@ -72,9 +72,7 @@ class SiteReplication:
             runtime, connect=connect, settings=settings, reviews=reviews
         )
         locator, self._refetcher = _chunk_search(runtime, data, connect)
-        self._rescuer = Rescuer(
-            replica=replica, view=runtime.view, shards=shards, locator=locator, data=data
-        )
+        self._rescuer = Rescuer(runtime, locator=locator, data=data)
         missing = MissingData(
             replica=replica,
             locator=locator,

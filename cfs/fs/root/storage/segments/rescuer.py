@@ -20,10 +20,8 @@ from cfs.core.meta.chunk_search import MISSING
 from cfs.core.meta.queries import Reference
 from cfs.core.place import classes
 from cfs.fs.data.fragments import Segment
-from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster.health.shortfalls import read_shortfalls
-from cfs.fs.root.runtime.replica import RootReplica
-from cfs.fs.root.runtime.sweep import Shards
+from cfs.fs.root.runtime.runtime import Runtime
 from cfs.fs.root.storage.segments.dispatcher import Copied
 from cfs.fs.root.storage.segments.locator import Locator
 from cfs.fs.root.storage.segments.relocator import DataPath, Relocator
@@ -37,21 +35,13 @@ RETRY_S = 60.0
 class Rescuer:
     """Rescues each lost segment once in a term of the root leader."""
 
-    def __init__(
-        self,
-        *,
-        replica: RootReplica,
-        view: ClusterView,
-        shards: Shards,
-        locator: Locator,
-        data: DataPath,
-    ) -> None:
+    def __init__(self, runtime: Runtime, *, locator: Locator, data: DataPath) -> None:
         self.worker = Worker("rescue")
-        self._replica = replica
-        self._view = view
+        self._replica = runtime.replica
+        self._view = runtime.view
         self._locator = locator
         self._data = data
-        self._relocator = Relocator(shards=shards, data=data)
+        self._relocator = Relocator(shards=runtime.shards, data=data)
         self._due_at: dict[bytes, float] = {}
 
     async def run(self) -> None:
