@@ -15,9 +15,10 @@ from cfs.core.errors import CfsError, Refused
 from cfs.fs.console import launcher
 from cfs.fs.gateway.fuse import user_table
 from cfs.fs.gateway.fuse.attachment import detach
-from cfs.fs.gateway.fuse.mount_table import KIND, mount_at
+from cfs.fs.gateway.fuse.mount_table import mount_at
 from cfs.fs.node import processes
 from cfs.fs.node.configuration import FILE_NAME
+from cfs.fs.node.daemons import is_foreign
 from cfs.fs.node.discovery import STATE
 
 CLIENT_S = 60.0
@@ -86,7 +87,7 @@ def _mountpoint(client: Path) -> Path | None:
     """Return a client's mount point, or None if it is unmounted or covered by another mount."""
     point = last_mountpoint(client)
     mount = None if point is None else mount_at(point)
-    if mount is None or mount.kind != KIND:
+    if mount is None or is_foreign(mount, client):
         return None
     owner = user_table.client_of(mount.point)
     return point if owner is None or owner.resolve() == client.resolve() else None

@@ -25,7 +25,7 @@ from cfs.fs.gateway.fuse.mount_table import mount_at, resolved
 from cfs.fs.node import processes
 from cfs.fs.node.cache_settings import CacheSettings
 from cfs.fs.node.configuration import Configuration
-from cfs.fs.node.daemons import daemons, keeper_of, normalized, was_revived
+from cfs.fs.node.daemons import daemons, is_foreign, keeper_of, normalized, was_revived
 from cfs.fs.node.process import configuration_of
 
 __all__ = ["View", "check_configuration", "check_options", "mount", "start"]
@@ -214,8 +214,8 @@ def _has_recovered(
     Waits for a new daemon that is starting. Raises Refused if that has other options, or if there
     is none and the path cannot be mounted on.
     """
-    revived = None
-    if mount_at(mountpoint) is not None and keeper_of(mountpoint, directory) is not None:
+    revived, top = None, mount_at(mountpoint)
+    if top is not None and keeper_of(mountpoint, directory) and not is_foreign(top, directory):
         await_revival(mountpoint, keeper.OUTAGE_S)
         revived = next(filter(was_revived, daemons(mountpoint)), None)
     if revived is None:

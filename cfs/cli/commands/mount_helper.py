@@ -14,10 +14,10 @@ from cfs.cli.commands import mount
 from cfs.cli.mount_options import Options
 from cfs.core.errors import Refused
 from cfs.fs.gateway.fuse.attachment import others_allowed
-from cfs.fs.gateway.fuse.mount_table import mount_at, resolved
+from cfs.fs.gateway.fuse.mount_table import mount_at, resolved, stack
 from cfs.fs.node.cache_settings import CacheSettings
 from cfs.fs.node.control_groups import unit_of
-from cfs.fs.node.daemons import daemons, is_connected
+from cfs.fs.node.daemons import daemons, is_connected, is_foreign
 from cfs.fs.node.discovery import client_in
 from cfs.fs.node.processes import ProcessError
 
@@ -88,7 +88,7 @@ def mount_helper(
 
 
 def _is_mounted(directory: Path, mountpoint: Path) -> bool:
-    return mount_at(mountpoint) is not None and any(
+    return any(not is_foreign(each, directory) for each in stack(mountpoint)) and any(
         daemon.directory == Path(resolved(directory)) and is_connected(daemon.pid)
         for daemon in daemons(mountpoint)
     )

@@ -25,9 +25,10 @@ from cfs.core.api.cluster import Role
 from cfs.core.errors import Refused
 from cfs.fs.gateway import supervisor
 from cfs.fs.gateway.fuse.kernel.keeper import OUTAGE_S
+from cfs.fs.gateway.fuse.mount_table import mount_at
 from cfs.fs.node import processes
 from cfs.fs.node.control_groups import unit_of
-from cfs.fs.node.daemons import Daemon, daemons, is_own
+from cfs.fs.node.daemons import Daemon, daemons, is_foreign, is_own
 from cfs.net import native
 
 HANDOVER_TIMEOUT_S = 180.0
@@ -51,7 +52,8 @@ def remount(
     serving = daemons(mountpoint)
     if not serving:
         raise Refused(f"no daemon serves {mountpoint}; see 'cfs mount --help'")
-    old = serving[0]
+    top = mount_at(mountpoint)  # the daemon of a lazily unmounted file system may still run
+    old = next((d for d in serving if top and not is_foreign(top, d.directory)), serving[0])
     if unit_of(os.getpid()).startswith("cfs-") and not is_own(old.pid):
         # The successor would run as root with arguments that another user has chosen.
         raise Refused(f"process {old.pid} is not root's daemon of {mountpoint}; see 'ps {old.pid}'")

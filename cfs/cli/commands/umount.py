@@ -211,6 +211,8 @@ def is_gone(mountpoint: Path) -> bool:
         return False
     result = probe_mount(point, PROBE_TIMEOUT_S)
     if result is None:
+        if _is_bind_mount(mount):  # its daemon is alive, and waits for the cluster
+            return False
         abort(mount.device)
     return result in (None, errno.ENOTCONN)
 

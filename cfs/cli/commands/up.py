@@ -38,13 +38,12 @@ from cfs.core.ids import ROOT_INO
 from cfs.fs.console import launcher
 from cfs.fs.disk.whole import write_whole
 from cfs.fs.display.escaping import quoted
-from cfs.fs.gateway.fuse.attachment import device_of
-from cfs.fs.gateway.fuse.mount_table import resolved
+from cfs.fs.gateway.fuse.mount_table import KIND, mount_at, resolved
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node import processes
 from cfs.fs.node.address import is_free
 from cfs.fs.node.configuration import FILE_NAME
-from cfs.fs.node.daemons import all_daemons
+from cfs.fs.node.daemons import all_daemons, daemons, is_foreign, is_local, keeper_of, was_revived
 from cfs.fs.node.discovery import STATE, remember
 from cfs.fs.node.process import configuration_of
 from cfs.fs.node.quantity import ConfigurationError, parse_address, parse_profile, profile_for
@@ -287,11 +286,12 @@ async def _own_root(directory: Path) -> None:
 
 
 def _mount(state: Path, mountpoint: Path, addresses: Addresses | NoMetrics) -> None:
-    """Mount the cluster unless the mount point already has a live mount."""
+    """Mount the cluster unless the mount point already has its live mount. Raises Refused."""
+    _check_mount(state, mountpoint)  # again, because the nodes take a while to start
     gone = is_gone(mountpoint)  # mount on top of a dead mount, so no write reaches the local disk
     if not gone:
         mountpoint.mkdir(parents=True, exist_ok=True)
-    if gone or device_of(resolved(mountpoint)) is None:
+    if gone or mount_at(mountpoint) is None:
         listen = addresses.choose(["client"]).get("client", "")
         embedded_s3.prepare(state, HOST, free_port(_ports(state)))
         mount.start(mountpoint, state / "client", mount.View(), metrics=listen)
@@ -449,22 +449,24 @@ def _check_outlets(context: typer.Context, state: Path, mountpoint: Path | None,
 
 
 def _check_mount(state: Path, mountpoint: Path) -> None:
-    """Raise Refused if the mount point is unusable, or this cluster is mounted elsewhere."""
+    """Raise Refused if the path is unusable or taken, or this cluster is mounted elsewhere."""
     point, client = resolved(mountpoint), Path(resolved(state / "client"))
-    if device_of(point) is None and os.path.lexists(mountpoint):
+    top, claimed = mount_at(point), processes.running(client)
+    if (top is None and os.path.lexists(mountpoint)) or (top is not None and top.kind != KIND):
         mount.check_mountpoint(mountpoint)
-    daemons = all_daemons()  # only once, because a keeper may start one between two searches
-    mounted = [daemon.mountpoint for daemon in daemons if daemon.directory == client]
-    if point in mounted:  # a revived daemon has no pid file until the nodes run
-        return
-    if processes.running(client) is None:
-        if device_of(point) is not None and any(d.mountpoint == point for d in daemons):
-            raise Refused(f"{mountpoint} is a mount of another cluster; choose another --mount")
-    elif mounted:
+    ours = [d for d in all_daemons() if d.directory == client or d.pid == claimed]
+    # A revived daemon has no pid file until the nodes run, and before it there is only its keeper.
+    is_here = any(d.mountpoint == point for d in ours) or keeper_of(mountpoint, client) is not None
+    serving = [d for d in ours if claimed is not None or (was_revived(d) and is_local(d.pid))]
+    if serving and not is_here:
         raise Refused(
-            f"this cluster is mounted at {mounted[0]} already: use that path with "
-            f"--mount, or first run 'cfs umount {quoted(mounted[0])}'"
+            f"this cluster is mounted at {serving[0].mountpoint} already: use that path with "
+            f"--mount, or first run 'cfs umount {quoted(serving[0].mountpoint)}'"
         )
+    if top is None or (is_here and not is_foreign(top, client)):
+        return
+    if daemons(mountpoint) or not is_gone(mountpoint):
+        raise Refused(f"{mountpoint} is a mount of another cluster; choose another --mount")
 
 
 def _check_no_mount(context: typer.Context) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from cfs.fs.gateway.fuse.mount_table import resolved
+from cfs.fs.gateway.fuse.mount_table import KIND, Mount, mounts, resolved
 from cfs.fs.node import processes
 
 _PATHS = ("--dir", "--cache-dir", "")
@@ -53,6 +53,32 @@ def all_daemons() -> list[Daemon]:
         for pid, words in processes.command_lines()
         if b"mount" in words and b"--foreground" in words
     ]
+
+
+def is_foreign(mount: Mount, directory: Path) -> bool:
+    """Return whether a mount is another file system, or is served by another client than this one.
+
+    A daemon outlives a lazy unmount, so several may name one mount point. The mount belongs to the
+    newest, because a daemon mounts only where there is no live mount.
+    """
+    if mount.kind != KIND:
+        return True
+    points = {other.point for other in mounts() if other.device == mount.device}
+    client, claimed = Path(resolved(directory)), processes.running(directory)
+    found = [daemon for daemon in all_daemons() if daemon.mountpoint in points]
+    ours = [daemon for daemon in found if daemon.directory == client or daemon.pid == claimed]
+    keeper = keeper_of(Path(mount.point), directory)
+    since = max(map(_started, [keeper, *(daemon.pid for daemon in ours)]))
+    return any(
+        daemon.mountpoint != mount.point or _started(daemon.pid) > since
+        for daemon in found
+        if daemon not in ours and is_own(daemon.pid)
+    )
+
+
+def _started(pid: int | None) -> int:
+    """Return a process's start time in ticks since boot, or 0 if there is no such process."""
+    return 0 if pid is None else int(processes.start_time(pid) or 0)
 
 
 def keeper_of(mountpoint: Path, directory: Path | None = None) -> int | None:

@@ -170,11 +170,16 @@ def test_a_signal_during_the_start_stops_a_foreground_cluster_cleanly(name, when
 
 
 def daemon_appears(monkeypatch, mountpoint, client, *, after):
-    """Mount a path, and let its daemon be missing from the first `after` searches."""
+    """Mount a path with a keeper, and let its daemon be missing from the first `after` searches."""
     words = [b"cfs", b"mount", b"--foreground", b"--dir", bytes(client), bytes(mountpoint)]
-    searches = itertools.chain([[]] * after, itertools.repeat([(os.getpid(), words)]))
+    keeper = 1, [b"", b"-I", b"-S", b"/keeper.py", b"", b"", b"", *words[-2:], b""]
+    searches = itertools.chain([[keeper]] * after, itertools.repeat([keeper, (os.getpid(), words)]))
     monkeypatch.setattr(up.processes, "command_lines", lambda: next(searches))
-    monkeypatch.setattr(up, "device_of", lambda _: "0:99")
+    monkeypatch.setattr("cfs.fs.node.daemons.is_connected", lambda _: True)
+    (table := mountpoint.with_name("table")).write_text(
+        f"2 1 0:99 / {mountpoint} rw - fuse.cfs cfs:local rw\n"
+    )
+    monkeypatch.setattr("cfs.fs.gateway.fuse.mount_table.TABLE", table)
 
 
 @pytest.mark.parametrize("searches", [0, 1, 2])

@@ -1,0 +1,100 @@
+"""`cfs up` and `cfs down` act on their own cluster only, and report only what is so."""
+
+import contextlib
+import os
+import signal
+
+import pytest
+
+from cfs.cli.commands import umount
+from cfs.fs.gateway.fuse.mount_table import mount_at
+from cfs.fs.node import processes
+from cfs.fs.node.daemons import daemons, was_revived
+from tests.system.cluster import cfs, keeper_pid, paused, run, until
+from tests.system.conftest import running
+
+OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 1, "--groups", 4)
+
+
+@pytest.fixture(scope="module")
+def other(tmp_path_factory):
+    with running(tmp_path_factory.mktemp("other"), *OPTIONS) as instance:
+        yield instance
+
+
+@contextlib.contextmanager
+def mounted(point, *source):
+    point.mkdir(exist_ok=True)
+    run("mount", *source, point)
+    try:
+        yield point
+    finally:
+        run("umount", "--internal-only", "--lazy", point)
+
+
+def refusal(state, mount):
+    done = cfs("up", "--state", state, "--mount", mount, *OPTIONS, check=False)
+    assert (done.returncode, done.stdout) == (1, ""), done.stderr
+    return done.stderr
+
+
+def test_another_file_system_is_not_taken_for_the_mount(cluster, tmp_path):
+    with mounted(tmp_path / "tmpfs", "-t", "tmpfs", "tmpfs") as point:
+        assert "is a mount point already" in refusal(tmp_path / "state", point)
+    with mounted(tmp_path / "bound", "--bind", cluster.mount) as point:
+        assert "a mount of another cluster" in refusal(tmp_path / "state", point)
+    assert not (tmp_path / "state").exists()
+
+
+def test_a_covered_mount_is_not_reported(cluster, other):
+    with mounted(cluster.mount, "-t", "tmpfs", "tmpfs"):
+        assert "is a mount point already" in refusal(cluster.state, cluster.mount)
+    with mounted(cluster.mount, "--bind", other.mount):
+        assert "a mount of another cluster" in refusal(cluster.state, cluster.mount)
+
+
+def test_a_bind_mount_elsewhere_is_no_obstacle(cluster, tmp_path):
+    with mounted(tmp_path / "bound", "--bind", cluster.mount):
+        assert f"mounted at {cluster.mount}" in cluster.up().stdout
+
+
+def test_a_bind_mount_that_does_not_respond_is_not_aborted(cluster, tmp_path, monkeypatch):
+    monkeypatch.setattr(umount, "probe_mount", lambda *_: None)
+    monkeypatch.setattr(umount, "abort", lambda _: pytest.fail("the live mount is aborted"))
+    with mounted(tmp_path / "bound", "--bind", cluster.mount) as point:
+        assert not umount.is_gone(point)
+
+
+def test_a_path_belongs_to_the_cluster_that_mounted_it_last(cluster, other):
+    point, earlier = cluster.mount, cluster.pid("client")
+    cfs("umount", other.mount)
+    with (point / "open").open("w"):
+        cfs("umount", "--lazy", point)
+        try:
+            for _ in range(2):  # the second run finds both daemons
+                cfs("up", "--state", other.state, "--mount", point, "--no-trial")
+            assert "a mount of another cluster" in refusal(cluster.state, point)
+            helper = cfs("mount-helper", cluster.state / "client", point, check=False)
+            assert "is a mount point already" in helper.stderr
+            later = other.pid("client")
+            assert f"no longer by {later}" in cfs("remount", point).stdout
+        finally:
+            run("umount", "--internal-only", "--lazy", point, check=False)
+    until(lambda: not (processes.alive(earlier) or daemons(point)), seconds=60, what="both exit")
+    cluster.up()
+    other.up()
+
+
+def test_a_revived_daemon_keeps_its_mount_point(cluster, tmp_path):
+    device = mount_at(cluster.mount).device
+    keeper_pid(cluster.mount)
+    with paused(cluster.pid("meta1")):  # so that the new daemon writes no pid file
+        os.kill(cluster.pid("client"), signal.SIGKILL)
+        until(lambda: any(map(was_revived, daemons(cluster.mount))), seconds=30, what="a revival")
+        assert f"mounted at {cluster.mount} already" in refusal(cluster.state, tmp_path)
+        cluster.kill("meta1")
+    assert "tested: " in cluster.up("--trial").stdout
+    assert mount_at(cluster.mount).device == device
+    with mounted(cluster.mount, "-t", "tmpfs", "tmpfs"):
+        again = cfs("mount", "--dir", cluster.state / "client", cluster.mount, check=False)
+        assert "is a mount point already" in again.stderr
