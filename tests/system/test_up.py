@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import shutil
 import signal
 
 import pytest
@@ -10,7 +11,7 @@ from cfs.cli.commands import umount
 from cfs.fs.gateway.fuse.mount_table import mount_at
 from cfs.fs.node import processes
 from cfs.fs.node.daemons import daemons, was_revived
-from tests.system.cluster import cfs, keeper_pid, paused, run, until
+from tests.system.cluster import Cluster, cfs, keeper_pid, paused, run, until
 from tests.system.conftest import running
 
 OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 1, "--groups", 4)
@@ -98,3 +99,43 @@ def test_a_revived_daemon_keeps_its_mount_point(cluster, tmp_path):
     with mounted(cluster.mount, "-t", "tmpfs", "tmpfs"):
         again = cfs("mount", "--dir", cluster.state / "client", cluster.mount, check=False)
         assert "is a mount point already" in again.stderr
+
+
+def pids(state):
+    return {file: processes.running(file.parent) for file in state.rglob(processes.PID_FILE)}
+
+
+def test_a_copy_of_the_state_leaves_the_original_alone(cluster, tmp_path):
+    copy = Cluster(tmp_path / "copy", tmp_path / "mnt")
+    with contextlib.ExitStack() as stack:  # so that no file vanishes during the copy
+        for name in ("client", "storage1", "meta1"):
+            stack.enter_context(paused(cluster.pid(name)))
+        run("cp", "-a", cluster.state, copy.state)
+    try:
+        for _ in range(2):  # the second time, the copied pid files are out of date
+            before = pids(cluster.state)
+            assert f"is a copy of {cluster.state}," in refusal(copy.state, copy.mount)
+            assert cfs("down", "--state", copy.state).stdout == "nothing was running\n"
+            assert pids(cluster.state) == before
+            assert mount_at(cluster.mount)
+            cfs("down", "--state", cluster.state)
+            cluster.up()
+        cfs("down", "--state", cluster.state)
+        assert "tested: " in copy.up("--trial").stdout
+    finally:
+        copy.down()
+    cluster.up()
+
+
+def test_a_state_keeps_its_processes_under_another_name(cluster, tmp_path):
+    (link := tmp_path / "link").symlink_to(cluster.state)
+    cfs("up", "--state", link, "--mount", cluster.mount)
+    moved = cluster.state.rename(tmp_path / "moved")
+    try:
+        done = cfs("down", "--state", moved, check=False)  # the daemon cannot record its clean exit
+        assert done.stdout == "stopped client, storage1, meta1\n"
+        assert not any(pids(moved).values())
+    finally:
+        shutil.rmtree(cluster.state, ignore_errors=True)
+        moved.rename(cluster.state)
+    cluster.up()

@@ -7,6 +7,7 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from cfs.cli import up_state
 from cfs.cli.commands.umount import await_revival, clear_dead
 from cfs.cli.location import ExistingState
 from cfs.cli.output.report import Json, report
@@ -38,7 +39,9 @@ def down(
     closed = [p for p in state.glob("*") if p.is_dir() and not os.access(p, os.R_OK | os.X_OK)]
     if not names and closed:
         raise Refused(f"{state} holds a cluster of another user: use sudo")
-    launcher.stop(state / "admin")
+    names = [name for name in names if not up_state.original_of(state, name)]
+    if not up_state.original_of(state, up_state.CONSOLE):
+        launcher.stop(state / "admin")
     clients = [n for n in names if n.startswith(("client", "gateway"))]
     nodes = [n for n in names if n not in clients]
     for name in clients:

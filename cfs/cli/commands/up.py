@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Annotated
 import trio
 import typer
 
-from cfs.cli import embedded_s3, reinstall, up_disks, up_foreground, up_gateway, up_key
+from cfs.cli import embedded_s3, reinstall, up_disks, up_foreground, up_gateway, up_key, up_state
 from cfs.cli.commands import cluster, members, mount
 from cfs.cli.commands.down import down
 from cfs.cli.commands.status import fetch, show
@@ -169,6 +169,7 @@ def up(
     """
     protocols = up_gateway.protocols(nfs=nfs, smb=smb)
     processes.wait_for_ending(state)
+    up_state.require_no_original(state)
     key, is_restored = up_key.requested(), _is_restored(state)
     exists = (state / "admin" / FILE_NAME).exists() or is_restored
     disks, metas, storages = _with_disks(context, state, disks or [], disks_in, metas, storages)

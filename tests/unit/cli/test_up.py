@@ -113,7 +113,7 @@ def test_follow_is_checked_once_a_restored_node_has_rewritten_its_site_link(
         if followed:
             write_member(meta / "site")
 
-    meta, started, member = tmp_path / "meta1", [], SimpleNamespace(cluster_id=followed)
+    meta, started, member = tmp_path / "meta1", [], SimpleNamespace(cluster_id=followed, port=0)
     write_member(meta)
     (meta / "cfs.toml").touch()
     (tmp_path / "invitation").touch()
