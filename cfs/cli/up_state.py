@@ -1,6 +1,7 @@
 """Tells the processes of a `cfs up` state directory from those that only seem to belong to it.
 
-A copy of a running cluster's state has pid files that name the processes of the original.
+A copy of a running cluster's state has pid files that name the processes of the original. The
+processes of a state that was removed or moved still name its former path.
 """
 
 from __future__ import annotations
@@ -13,10 +14,12 @@ from pathlib import Path
 from cfs.core.errors import CfsError, Refused
 from cfs.fs.console import launcher
 from cfs.fs.display.escaping import quoted
+from cfs.fs.gateway.fuse.mount_table import resolved
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node import processes
 from cfs.fs.node.address import is_free
 from cfs.fs.node.configuration import FILE_NAME
+from cfs.fs.node.daemons import Daemon, all_daemons, is_connected, is_local, was_revived
 
 CONSOLE = f"admin/{launcher.RUN_DIRECTORY}"
 
@@ -43,6 +46,35 @@ def require_no_original(state: Path) -> None:
                 f"{state} is a copy of {original}, which is running: use that directory with "
                 f"--state, or first run 'cfs down --state {quoted(original)}'"
             )
+
+
+def require_no_orphans(state: Path) -> None:
+    """Raise Refused if processes have outlived their directories here; they still write there."""
+    here = Path(resolved(state))
+    unclaimed = {
+        pid: directory
+        for pid, directory in _servers()
+        if directory.name != "admin"  # the console's pid file is elsewhere
+        and is_local(pid)
+        and Path(resolved(directory.parent)) == here
+        and processes.running(directory) is None
+    }
+    mounts = [daemon for daemon in all_daemons() if daemon.pid in unclaimed]
+    is_removed = not all((directory / FILE_NAME).exists() for directory in unclaimed.values())
+    if is_removed or any(map(_has_lost_its_pid_file, mounts)):
+        steps = [f"cfs umount --force {quoted(daemon.mountpoint)}" for daemon in mounts]
+        if nodes := sorted(unclaimed.keys() - {daemon.pid for daemon in mounts}):
+            steps.append(f"kill {' '.join(map(str, nodes))}")
+        raise Refused(
+            f"processes still run whose directories in {state} were removed or moved: if the state "
+            f"was moved, run cfs down with its new path; otherwise run '{'; '.join(steps)}'"
+        )
+
+
+def _has_lost_its_pid_file(daemon: Daemon) -> bool:
+    """Return whether a daemon serves without a pid file, which only a successor may do."""
+    is_successor = daemon.has("--take-over") or was_revived(daemon)
+    return not is_successor and is_connected(daemon.pid) and not processes.running(daemon.directory)
 
 
 def _restarted_original(node: Path) -> Path | None:

@@ -4,14 +4,16 @@ import contextlib
 import os
 import shutil
 import signal
+import subprocess
 
 import pytest
 
+from cfs.cli import up_state
 from cfs.cli.commands import umount
 from cfs.fs.gateway.fuse.mount_table import mount_at
 from cfs.fs.node import processes
 from cfs.fs.node.daemons import daemons, was_revived
-from tests.system.cluster import Cluster, cfs, keeper_pid, paused, run, until
+from tests.system.cluster import RELEASE_MOUNTS, Cluster, cfs, keeper_pid, paused, run, until
 from tests.system.conftest import running
 
 OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 1, "--groups", 4)
@@ -139,3 +141,40 @@ def test_a_state_keeps_its_processes_under_another_name(cluster, tmp_path):
         shutil.rmtree(cluster.state, ignore_errors=True)
         moved.rename(cluster.state)
     cluster.up()
+
+
+def test_a_mount_is_not_reported_for_a_state_that_has_replaced_its_own(cluster, other, tmp_path):
+    cfs("down", "--state", other.state)
+    cfs("umount", cluster.mount)
+    cluster.up()  # a daemon that is no successor
+    aside = cluster.state.rename(tmp_path / "aside")
+    try:
+        run("cp", "-aT", other.state, cluster.state)
+        assert "were removed or moved" in refusal(cluster.state, cluster.mount)
+    finally:
+        shutil.rmtree(cluster.state)
+        aside.rename(cluster.state)
+    other.up()
+
+
+def test_the_processes_of_a_removed_state_are_named_and_can_be_ended(other):
+    before = [other.pid(name) for name in other.nodes() if name != "admin"]
+    shutil.rmtree(other.state.rename(other.state.with_name("removed")))
+    advice = refusal(other.state, other.mount).split("'")[1]
+    assert not (other.state / "admin").exists()
+    for program, *words in map(str.split, advice.split("; ")):
+        if program == "cfs":
+            cfs(*words, check=False)  # the daemon cannot record its clean exit
+        else:
+            assert set(map(int, words)) < set(before)
+            run("sh", "-c", " ".join((program, *words)))
+    until(lambda: not any(map(processes.alive, before)), seconds=60, what="the processes exit")
+    assert "tested: " in other.up(*OPTIONS, "--trial").stdout
+
+
+def test_a_container_with_the_same_state_path_is_no_obstacle(tmp_path):
+    script = f"{RELEASE_MOUNTS}; echo started; read -r _"
+    words = ["unshare", "--mount", "sh", "-c", script, "serve", "--dir", tmp_path / "meta1"]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as container:
+        assert container.stdout.readline() == b"started\n"
+        up_state.require_no_orphans(tmp_path)

@@ -170,6 +170,7 @@ def up(
     protocols = up_gateway.protocols(nfs=nfs, smb=smb)
     processes.wait_for_ending(state)
     up_state.require_no_original(state)
+    up_state.require_no_orphans(state)
     key, is_restored = up_key.requested(), _is_restored(state)
     exists = (state / "admin" / FILE_NAME).exists() or is_restored
     disks, metas, storages = _with_disks(context, state, disks or [], disks_in, metas, storages)
