@@ -208,13 +208,16 @@ def create(
     if admin is not None and admin.exists() and (not admin.is_dir() or any(admin.iterdir())):
         raise Refused(f"{admin} already exists; specify a new directory with --admin")
     create_cluster(directory, plan, clock=SystemClock(), entropy=SystemEntropy())
-    write_configuration(
-        directory,
-        Configuration(
-            node=NodeSection(name=node, role="meta", host=host, port=port, domain=domain or node),
-            log=LogSection(file=log_file),
-        ),
+    return finish_creation(directory, admin, log_file)
+
+
+def finish_creation(directory: Path, admin: Path | None, log_file: str) -> Path:
+    """Configure a new cluster's first node and administrator, and return the latter's directory."""
+    member = NodeDirectory(directory).membership()
+    node = NodeSection(
+        name=member.name, role="meta", host=member.host, port=member.port, domain=member.domain
     )
+    write_configuration(directory, Configuration(node=node, log=LogSection(file=log_file)))
     admin_dir = directory / "admin"
     write_configuration(admin_dir, Configuration(node=NodeSection(name="admin", role="admin")))
     if admin is not None:

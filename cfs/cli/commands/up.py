@@ -172,6 +172,8 @@ def up(
     up_state.require_no_original(state)
     up_state.require_no_orphans(state)
     key, is_restored = up_key.requested(), _is_restored(state)
+    if _is_half_created(state):
+        cluster.finish_creation(state / "meta1", state / "admin", LOG_FILE)
     exists = (state / "admin" / FILE_NAME).exists() or is_restored
     disks, metas, storages = _with_disks(context, state, disks or [], disks_in, metas, storages)
     dealt = up_disks.deal(state, disks, storages)
@@ -187,6 +189,9 @@ def up(
         _create(state, requested, shards, groups, name, follow, chosen)
     elif follow is not None and not is_restored:
         _check_followed(state, follow)
+    is_secondary = (state / "meta1" / "site").exists() if exists else follow is not None
+    if os.geteuid() and _is_unstarted(state) and not is_secondary:
+        (state / UNOWNED_FILE).touch()
     remember(state)
     if (state / PLANNED_FILE).exists() or any(state.glob(f"storage*/{FILE_NAME}")):
         metas = _explicit_count(context, "metas", metas)
@@ -241,6 +246,22 @@ def _is_restored(state: Path) -> bool:
     meta = state / "meta1"
     has_admin = (state / "admin" / FILE_NAME).exists() or (meta / "admin").exists()
     return NodeDirectory(meta).exists() and (meta / FILE_NAME).exists() and not has_admin
+
+
+def _is_unstarted(state: Path) -> bool:
+    """Return whether the state has a new cluster whose first node has never run."""
+    meta = state / "meta1"
+    return (meta / "genesis").exists() and not (meta / "wal").exists()
+
+
+def _is_half_created(state: Path) -> bool:
+    """Return whether `cfs up` was interrupted between creating a cluster and configuring it."""
+    meta = NodeDirectory(state / "meta1")
+    if any(state.glob("admin/*")) or not (_is_unstarted(state) and meta.exists()):
+        return False
+    if (meta.path / FILE_NAME).exists() and configuration_of(meta.path).log.file != LOG_FILE:
+        return False  # `cfs cluster init` has created it
+    return (meta.path / "admin").exists()
 
 
 def _start_cluster(
@@ -551,8 +572,6 @@ def _create(
         followed=None if follow is None else cluster.join_primary(state / "meta1", name, follow),
         level=level,
     )
-    if os.geteuid() and follow is None:
-        (state / UNOWNED_FILE).touch()
 
 
 def _join(state: Path, role: str, name: str, disks: tuple[Path, ...] = ()) -> None:

@@ -192,3 +192,41 @@ def test_the_mount_of_another_cluster_is_refused(tmp_path, monkeypatch):
     daemon_appears(monkeypatch, tmp_path / "mnt", tmp_path / "other/client", after=0)
     with pytest.raises(Refused, match="a mount of another cluster"):
         up._check_mount(tmp_path / "state", tmp_path / "mnt")
+
+
+def invoke(state, monkeypatch):
+    """Run `cfs up` until it would start the nodes, and return the exception that has ended it."""
+    monkeypatch.setattr(up, "remember", lambda _: None)
+    monkeypatch.setattr(up, "_start_cluster", Mock(side_effect=ProcessError("starting")))
+    app = typer.Typer()
+    app.command()(up.up)
+    return CliRunner().invoke(app, ["--state", str(state), "--no-mount", "--groups", "4"]).exception
+
+
+@pytest.mark.parametrize(
+    ("step", "calls"),
+    [("write_configuration", 0), ("write_configuration", 1), ("move_directory", 0)],
+)
+def test_an_interrupted_creation_is_finished(tmp_path, monkeypatch, step, calls):
+    real, counter = getattr(up.cluster, step), itertools.count()
+
+    def interrupted(*arguments):
+        if next(counter) == calls:
+            raise KeyboardInterrupt
+        real(*arguments)
+
+    monkeypatch.setattr(up.cluster, step, interrupted)
+    monkeypatch.setattr(up.os, "geteuid", lambda: 1000)
+    assert isinstance(invoke(tmp_path, monkeypatch), SystemExit)
+    member = up.NodeDirectory(tmp_path / "meta1").membership()
+    assert str(invoke(tmp_path, monkeypatch)) == "starting"
+    assert up.configuration_of(tmp_path / "meta1").node.port == member.port
+    assert up.configuration_of(tmp_path / "admin").node.role == "admin"
+    assert up.NodeDirectory(tmp_path / "admin").membership().cluster_id == member.cluster_id
+    assert (tmp_path / up.UNOWNED_FILE).exists()
+
+
+def test_a_node_of_cluster_init_is_not_taken_for_an_interrupted_creation(tmp_path, monkeypatch):
+    up.cluster.init(tmp_path / "meta1", up.HOST, up.free_port(), groups=4)
+    assert "holds a node already" in str(invoke(tmp_path, monkeypatch))
+    assert (tmp_path / "meta1/admin/cfs.toml").exists()
