@@ -56,7 +56,7 @@ Parts of `cfs up`
     up_metrics      the Prometheus configuration
     up_gateway      the gateway for NFS, SMB and a chosen S3 address
     up_disks        the data disks
-    up_state        which processes belong to the state directory
+    up_state        the lock on the state directory, and which processes belong to it
     up_key          the S3 access key
     up_foreground   stops the cluster when the command is told to end
     up_smb          the SMB share and its user

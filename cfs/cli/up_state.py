@@ -1,4 +1,4 @@
-"""Tells the processes of a `cfs up` state directory from those that only seem to belong to it.
+"""Guards a `cfs up` state directory against other commands, and against foreign processes.
 
 A copy of a running cluster's state has pid files that name the processes of the original. The
 processes of a state that was removed or moved still name its former path.
@@ -6,13 +6,18 @@ processes of a state that was removed or moved still name its former path.
 
 from __future__ import annotations
 
+import fcntl
 import os
+import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+
+import typer
 
 from cfs.core.errors import CfsError, Refused
 from cfs.fs.console import launcher
+from cfs.fs.disk.whole import make_directory
 from cfs.fs.display.escaping import quoted
 from cfs.fs.gateway.fuse.mount_table import resolved
 from cfs.fs.membership.directory import NodeDirectory
@@ -22,6 +27,33 @@ from cfs.fs.node.configuration import FILE_NAME
 from cfs.fs.node.daemons import Daemon, all_daemons, is_connected, is_local, was_revived
 
 CONSOLE = f"admin/{launcher.RUN_DIRECTORY}"
+TURN_S = 600.0
+"""How long to wait for another `cfs up`, whose own waits add up to several minutes."""
+_POLL_S = 0.1
+
+
+@contextmanager
+def locked(state: Path) -> Iterator[None]:
+    """Keep other `cfs up` commands out of a state directory. Raises Refused, OSError.
+
+    The directories that are created for the lock are removed again if they stay empty.
+    """
+    missing = [path for path in (state, *state.parents) if not os.path.lexists(path)]
+    deadline, has_told = time.monotonic() + TURN_S, False
+    while (lock := _try_lock(state)) is None:
+        if time.monotonic() > deadline:
+            raise Refused(f"another cfs up still works on {state}; end it, or try again later")
+        if not has_told:
+            typer.echo(f"waiting for another cfs up on {state}", err=True)
+            has_told = True
+        time.sleep(_POLL_S)
+    try:
+        yield
+    finally:
+        with suppress(OSError):
+            for path in missing:
+                path.rmdir()
+        os.close(lock)
 
 
 def original_of(state: Path, name: str) -> Path | None:
@@ -69,6 +101,20 @@ def require_no_orphans(state: Path) -> None:
             f"processes still run whose directories in {state} were removed or moved: if the state "
             f"was moved, run cfs down with its new path; otherwise run '{'; '.join(steps)}'"
         )
+
+
+def _try_lock(state: Path) -> int | None:
+    """Return a descriptor that locks the state directory, or None if another command has it."""
+    if not state.exists():
+        make_directory(state, mode=0o777)
+    with ExitStack() as opened, suppress(BlockingIOError, FileNotFoundError):
+        lock = os.open(state, os.O_RDONLY | os.O_DIRECTORY)
+        opened.callback(os.close, lock)
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if os.path.samestat(os.fstat(lock), state.stat()):  # the last holder may have removed it
+            opened.pop_all()
+            return lock
+    return None
 
 
 def _has_lost_its_pid_file(daemon: Daemon) -> bool:

@@ -5,6 +5,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 
 import pytest
 
@@ -178,3 +179,16 @@ def test_a_container_with_the_same_state_path_is_no_obstacle(tmp_path):
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as container:
         assert container.stdout.readline() == b"started\n"
         up_state.require_no_orphans(tmp_path)
+
+
+def test_two_commands_at_once_both_succeed_although_one_stays_in_the_foreground(tmp_path):
+    instance = Cluster(tmp_path / "state", tmp_path / "mnt")
+    words = ["up", "--state", instance.state, "--mount", instance.mount, *OPTIONS, "--foreground"]
+    with subprocess.Popen([sys.executable, "-m", "cfs.cli.main", *map(str, words)]) as first:
+        try:
+            until((instance.state / "meta1").exists, seconds=60, what="the first command begins")
+            assert "waiting for another cfs up" in instance.up(*OPTIONS).stderr
+            assert first.poll() is None
+        finally:
+            first.kill()
+            instance.down()

@@ -13,7 +13,7 @@ import socket
 import time
 from collections.abc import Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -168,9 +168,7 @@ def up(
     It prints an S3 access key. To choose that key, set CFS_S3_ACCESS_KEY and CFS_S3_SECRET_KEY.
     """
     protocols = up_gateway.protocols(nfs=nfs, smb=smb)
-    processes.wait_for_ending(state)
-    up_state.require_no_original(state)
-    up_state.require_no_orphans(state)
+    turn = _take_turn(context, state)
     key, is_restored = up_key.requested(), _is_restored(state)
     if _is_half_created(state):
         cluster.finish_creation(state / "meta1", state / "admin", LOG_FILE)
@@ -213,11 +211,22 @@ def up(
         warnings += map(str, _missing(state, running).values())
         hints += addresses.write()
         _report(status, state, mounted, test_result, warnings, hints, key, as_json=as_json)
+        turn.close()  # --foreground keeps running
 
     if foreground:
         up_foreground.run(state, start, lambda: down(state, as_json))
     else:
         start()
+
+
+def _take_turn(context: typer.Context, state: Path) -> ExitStack:
+    """Lock and check the state directory; the lock ends with the returned stack or the command."""
+    turn = context.with_resource(ExitStack())
+    turn.enter_context(up_state.locked(state))
+    processes.wait_for_ending(state)
+    up_state.require_no_original(state)
+    up_state.require_no_orphans(state)
+    return turn
 
 
 def _with_disks(

@@ -10,6 +10,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
+from cfs.cli import up_state
 from cfs.cli.commands import up
 from cfs.core.api.cluster import Profile
 from cfs.core.errors import Refused
@@ -230,3 +231,13 @@ def test_a_node_of_cluster_init_is_not_taken_for_an_interrupted_creation(tmp_pat
     up.cluster.init(tmp_path / "meta1", up.HOST, up.free_port(), groups=4)
     assert "holds a node already" in str(invoke(tmp_path, monkeypatch))
     assert (tmp_path / "meta1/admin/cfs.toml").exists()
+
+
+def test_a_second_command_waits_for_the_first(tmp_path, monkeypatch):
+    monkeypatch.setattr(up_state, "TURN_S", 0.2)
+    with up_state.locked(state := tmp_path / "new/state"):
+        assert "another cfs up still works" in str(invoke(state, monkeypatch))
+        assert not list(state.iterdir())
+        assert str(invoke(tmp_path / "new/other", monkeypatch)) == "starting"
+    for _ in range(2):  # a command that has failed holds no lock
+        assert str(invoke(state, monkeypatch)) == "starting"
