@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import importlib
 import socket
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,7 +19,10 @@ import trio
 
 from cfs.core.errors import CfsError, cause_of
 from cfs.fs.disk.whole import write_whole
+from cfs.fs.gateway.fuse.mount_table import resolved
+from cfs.fs.node import processes
 from cfs.fs.node.address import is_free
+from cfs.fs.node.daemons import all_daemons
 from cfs.net import listening
 from cfs.net.log import LOG
 
@@ -28,6 +32,7 @@ if TYPE_CHECKING:
 ADDRESS = "s3"
 BIND_RETRY_S = 0.5
 """Delay between attempts to bind a port that the previous daemon still holds."""
+_LISTEN = "0A"
 
 
 def prepare(state: Path, host: str, port: int) -> None:
@@ -40,7 +45,46 @@ def prepare(state: Path, host: str, port: int) -> None:
 def url(state: Path) -> str:
     """Return the address at which the mount daemon serves S3, or "" if it is not listening."""
     address = _address(state / "client")
-    return "" if address is None or is_free(address) else f"http://{address[0]}:{address[1]}"
+    if address is None or is_free(address) or not _is_ours(state / "client", address[1]):
+        return ""
+    return f"http://{address[0]}:{address[1]}"
+
+
+def warnings(state: Path) -> list[str]:
+    """Return a warning if another program keeps the mount daemon from serving S3."""
+    address = _address(state / "client")
+    if address is None or is_free(address) or _is_ours(state / "client", address[1]):
+        return []
+    return [
+        (
+            f"S3 is not served, because another program uses {address[0]}:{address[1]}: "
+            "end that program, or choose an address with --s3"
+        )
+    ]
+
+
+def _is_ours(client: Path, port: int) -> bool:
+    """Return whether a daemon of a client listens on a port. A revived one may have no pid file."""
+    directory, claimed = Path(resolved(client)), processes.running(client)
+    ours = (d for d in all_daemons() if d.directory == directory or d.pid == claimed)
+    return any(_listens(daemon.pid, port) for daemon in ours)
+
+
+def _listens(pid: int, port: int) -> bool:
+    """Return whether a process listens on a TCP port, or may do so; see proc_net(5)."""
+    sockets = set()
+    for table in Path("/proc/net").glob("tcp*"):
+        for fields in map(str.split, table.read_text().splitlines()):
+            if fields[1].endswith(f":{port:04X}") and fields[3] == _LISTEN:
+                sockets.add(Path(f"socket:[{fields[9]}]"))
+    try:
+        for entry in Path(f"/proc/{pid}/fd").iterdir():
+            with suppress(FileNotFoundError):  # closed since the listing
+                if entry.readlink() in sockets:
+                    return True
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return False
 
 
 def _address(directory: Path) -> tuple[str, int] | None:

@@ -19,6 +19,7 @@ from cfs.core.api import admin
 from cfs.fs.disk.whole import write_whole
 from cfs.fs.gateway.smb.samba import check_machine
 from cfs.fs.node import processes
+from cfs.fs.node.address import is_free
 from cfs.fs.node.quantity import parse_address
 
 NAME = "gateway"
@@ -27,6 +28,8 @@ PORTS_FILE = "ports.json"
 S3_FILE = "s3"
 START_S = 60.0
 STOP_S = 60.0
+RELEASE_S = 5.0
+"""How long the children of a killed gateway may keep its port."""
 
 
 def protocols(*, nfs: bool, smb: bool) -> list[str]:
@@ -87,10 +90,24 @@ def start(
         options += ["--smb", "--smb-listen", f"{HOST}:{port}"]
         hints.append(up_smb.mount_hint(state, HOST, port))
     if addresses and processes.running(directory) is None:
+        if listen:
+            _require_free(listen)
         arguments = ["serve", "gateway", "--dir", str(directory.absolute()), *options]
         processes.start(arguments, directory, output)
         _wait_until_listening(directory, addresses, output)
     return hints
+
+
+def _require_free(listen: str) -> None:
+    """Raise ProcessError if another program has the S3 address: it would pass for the gateway."""
+    deadline = time.monotonic() + RELEASE_S
+    while not is_free(parse_address(listen)):
+        if time.monotonic() > deadline:
+            raise processes.ProcessError(
+                f"the gateway cannot serve S3 at {listen}: end the program that uses this port, "
+                "or choose another address with --s3"
+            )
+        time.sleep(0.1)
 
 
 def _s3_address(state: Path) -> str:

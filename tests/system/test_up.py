@@ -1,15 +1,17 @@
 """`cfs up` and `cfs down` act on their own cluster only, and report only what is so."""
 
 import contextlib
+import http.client
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 
 import pytest
 
-from cfs.cli import up_state
+from cfs.cli import embedded_s3, up_state
 from cfs.cli.commands import umount
 from cfs.fs.gateway.fuse.mount_table import mount_at
 from cfs.fs.node import processes
@@ -192,3 +194,20 @@ def test_two_commands_at_once_both_succeed_although_one_stays_in_the_foreground(
         finally:
             first.kill()
             instance.down()
+
+
+def test_the_s3_address_is_printed_only_while_the_mount_serves_it(cluster):
+    url = embedded_s3.url(cluster.state)
+    address = "127.0.0.1", int(url.rpartition(":")[2])
+    cfs("umount", cluster.mount)
+    with socket.create_server(address):
+        done = cluster.up()
+        assert url not in done.stdout
+        assert f"another program uses 127.0.0.1:{address[1]}" in done.stderr
+    until(lambda: embedded_s3.url(cluster.state), seconds=30, what="the daemon listens")
+    with contextlib.closing(http.client.HTTPConnection(*address, timeout=60)) as connection:
+        connection.request("GET", "/")
+        assert connection.getresponse().status == 403
+    done = cluster.up()
+    assert f"s3:    {url} " in done.stdout
+    assert "another program" not in done.stderr

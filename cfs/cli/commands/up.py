@@ -365,6 +365,8 @@ def _report(
     """Print the cluster status, the mount point and the smoke test result."""
     if not as_json:
         show(status)
+    if mountpoint and not up_gateway.s3_url(state):
+        warnings = warnings + embedded_s3.warnings(state)
     for line in warnings:
         typer.echo(f"! {line}", err=True)
     console = _console(state)

@@ -241,3 +241,16 @@ def test_a_second_command_waits_for_the_first(tmp_path, monkeypatch):
         assert str(invoke(tmp_path / "new/other", monkeypatch)) == "starting"
     for _ in range(2):  # a command that has failed holds no lock
         assert str(invoke(state, monkeypatch)) == "starting"
+
+
+def test_another_program_at_the_saved_s3_address_is_not_taken_for_the_gateway(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(up.up_gateway, "RELEASE_S", 0)
+    monkeypatch.setattr(up.processes, "start", Mock(side_effect=ProcessError("starting")))
+    (tmp_path / "gateway").mkdir()
+    (tmp_path / "gateway/s3").write_text(f"{up.HOST}:{(port := up.free_port())}\n")
+    with socket.create_server((up.HOST, port)), pytest.raises(ProcessError, match="cannot serve"):
+        up.up_gateway.start(tmp_path, [], "", up.free_port, "")
+    with pytest.raises(ProcessError, match="starting"):
+        up.up_gateway.start(tmp_path, [], "", up.free_port, "")
