@@ -7,6 +7,7 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from cfs.cli import up_state
 from cfs.cli.commands.umount import await_revival, clear_dead
 from cfs.cli.location import ExistingState
 from cfs.cli.output.report import Json, report
@@ -15,9 +16,10 @@ from cfs.core.errors import CfsError, Refused
 from cfs.fs.console import launcher
 from cfs.fs.gateway.fuse import user_table
 from cfs.fs.gateway.fuse.attachment import detach
-from cfs.fs.gateway.fuse.mount_table import KIND, mount_at
+from cfs.fs.gateway.fuse.mount_table import mount_at
 from cfs.fs.node import processes
 from cfs.fs.node.configuration import FILE_NAME
+from cfs.fs.node.daemons import is_foreign
 from cfs.fs.node.discovery import STATE
 
 CLIENT_S = 60.0
@@ -37,7 +39,9 @@ def down(
     closed = [p for p in state.glob("*") if p.is_dir() and not os.access(p, os.R_OK | os.X_OK)]
     if not names and closed:
         raise Refused(f"{state} holds a cluster of another user: use sudo")
-    launcher.stop(state / "admin")
+    names = [name for name in names if not up_state.original_of(state, name)]
+    if not up_state.original_of(state, up_state.CONSOLE):
+        launcher.stop(state / "admin")
     clients = [n for n in names if n.startswith(("client", "gateway"))]
     nodes = [n for n in names if n not in clients]
     for name in clients:
@@ -86,7 +90,7 @@ def _mountpoint(client: Path) -> Path | None:
     """Return a client's mount point, or None if it is unmounted or covered by another mount."""
     point = last_mountpoint(client)
     mount = None if point is None else mount_at(point)
-    if mount is None or mount.kind != KIND:
+    if mount is None or is_foreign(mount, client):
         return None
     owner = user_table.client_of(mount.point)
     return point if owner is None or owner.resolve() == client.resolve() else None

@@ -13,14 +13,14 @@ import socket
 import time
 from collections.abc import Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import trio
 import typer
 
-from cfs.cli import embedded_s3, reinstall, up_disks, up_foreground, up_gateway, up_key
+from cfs.cli import embedded_s3, reinstall, up_disks, up_foreground, up_gateway, up_key, up_state
 from cfs.cli.commands import cluster, members, mount
 from cfs.cli.commands.down import down
 from cfs.cli.commands.status import fetch, show
@@ -38,13 +38,12 @@ from cfs.core.ids import ROOT_INO
 from cfs.fs.console import launcher
 from cfs.fs.disk.whole import write_whole
 from cfs.fs.display.escaping import quoted
-from cfs.fs.gateway.fuse.attachment import device_of
-from cfs.fs.gateway.fuse.mount_table import resolved
+from cfs.fs.gateway.fuse.mount_table import KIND, mount_at, resolved
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node import processes
 from cfs.fs.node.address import is_free
 from cfs.fs.node.configuration import FILE_NAME
-from cfs.fs.node.daemons import all_daemons
+from cfs.fs.node.daemons import all_daemons, daemons, is_foreign, is_local, keeper_of, was_revived
 from cfs.fs.node.discovery import STATE, remember
 from cfs.fs.node.process import configuration_of
 from cfs.fs.node.quantity import ConfigurationError, parse_address, parse_profile, profile_for
@@ -169,8 +168,10 @@ def up(
     It prints an S3 access key. To choose that key, set CFS_S3_ACCESS_KEY and CFS_S3_SECRET_KEY.
     """
     protocols = up_gateway.protocols(nfs=nfs, smb=smb)
-    processes.wait_for_ending(state)
+    turn = _take_turn(context, state)
     key, is_restored = up_key.requested(), _is_restored(state)
+    if _is_half_created(state):
+        cluster.finish_creation(state / "meta1", state / "admin", LOG_FILE)
     exists = (state / "admin" / FILE_NAME).exists() or is_restored
     disks, metas, storages = _with_disks(context, state, disks or [], disks_in, metas, storages)
     dealt = up_disks.deal(state, disks, storages)
@@ -186,6 +187,9 @@ def up(
         _create(state, requested, shards, groups, name, follow, chosen)
     elif follow is not None and not is_restored:
         _check_followed(state, follow)
+    is_secondary = (state / "meta1" / "site").exists() if exists else follow is not None
+    if os.geteuid() and _is_unstarted(state) and not is_secondary:
+        (state / UNOWNED_FILE).touch()
     remember(state)
     if (state / PLANNED_FILE).exists() or any(state.glob(f"storage*/{FILE_NAME}")):
         metas = _explicit_count(context, "metas", metas)
@@ -207,11 +211,22 @@ def up(
         warnings += map(str, _missing(state, running).values())
         hints += addresses.write()
         _report(status, state, mounted, test_result, warnings, hints, key, as_json=as_json)
+        turn.close()  # --foreground keeps running
 
     if foreground:
         up_foreground.run(state, start, lambda: down(state, as_json))
     else:
         start()
+
+
+def _take_turn(context: typer.Context, state: Path) -> ExitStack:
+    """Lock and check the state directory; the lock ends with the returned stack or the command."""
+    turn = context.with_resource(ExitStack())
+    turn.enter_context(up_state.locked(state))
+    processes.wait_for_ending(state)
+    up_state.require_no_original(state)
+    up_state.require_no_orphans(state)
+    return turn
 
 
 def _with_disks(
@@ -240,6 +255,22 @@ def _is_restored(state: Path) -> bool:
     meta = state / "meta1"
     has_admin = (state / "admin" / FILE_NAME).exists() or (meta / "admin").exists()
     return NodeDirectory(meta).exists() and (meta / FILE_NAME).exists() and not has_admin
+
+
+def _is_unstarted(state: Path) -> bool:
+    """Return whether the state has a new cluster whose first node has never run."""
+    meta = state / "meta1"
+    return (meta / "genesis").exists() and not (meta / "wal").exists()
+
+
+def _is_half_created(state: Path) -> bool:
+    """Return whether `cfs up` was interrupted between creating a cluster and configuring it."""
+    meta = NodeDirectory(state / "meta1")
+    if any(state.glob("admin/*")) or not (_is_unstarted(state) and meta.exists()):
+        return False
+    if (meta.path / FILE_NAME).exists() and configuration_of(meta.path).log.file != LOG_FILE:
+        return False  # `cfs cluster init` has created it
+    return (meta.path / "admin").exists()
 
 
 def _start_cluster(
@@ -287,11 +318,12 @@ async def _own_root(directory: Path) -> None:
 
 
 def _mount(state: Path, mountpoint: Path, addresses: Addresses | NoMetrics) -> None:
-    """Mount the cluster unless the mount point already has a live mount."""
+    """Mount the cluster unless the mount point already has its live mount. Raises Refused."""
+    _check_mount(state, mountpoint)  # again, because the nodes take a while to start
     gone = is_gone(mountpoint)  # mount on top of a dead mount, so no write reaches the local disk
     if not gone:
         mountpoint.mkdir(parents=True, exist_ok=True)
-    if gone or device_of(resolved(mountpoint)) is None:
+    if gone or mount_at(mountpoint) is None:
         listen = addresses.choose(["client"]).get("client", "")
         embedded_s3.prepare(state, HOST, free_port(_ports(state)))
         mount.start(mountpoint, state / "client", mount.View(), metrics=listen)
@@ -333,6 +365,8 @@ def _report(
     """Print the cluster status, the mount point and the smoke test result."""
     if not as_json:
         show(status)
+    if mountpoint and not up_gateway.s3_url(state):
+        warnings = warnings + embedded_s3.warnings(state)
     for line in warnings:
         typer.echo(f"! {line}", err=True)
     console = _console(state)
@@ -449,22 +483,24 @@ def _check_outlets(context: typer.Context, state: Path, mountpoint: Path | None,
 
 
 def _check_mount(state: Path, mountpoint: Path) -> None:
-    """Raise Refused if the mount point is unusable, or this cluster is mounted elsewhere."""
+    """Raise Refused if the path is unusable or taken, or this cluster is mounted elsewhere."""
     point, client = resolved(mountpoint), Path(resolved(state / "client"))
-    if device_of(point) is None and os.path.lexists(mountpoint):
+    top, claimed = mount_at(point), processes.running(client)
+    if (top is None and os.path.lexists(mountpoint)) or (top is not None and top.kind != KIND):
         mount.check_mountpoint(mountpoint)
-    daemons = all_daemons()  # only once, because a keeper may start one between two searches
-    mounted = [daemon.mountpoint for daemon in daemons if daemon.directory == client]
-    if point in mounted:  # a revived daemon has no pid file until the nodes run
-        return
-    if processes.running(client) is None:
-        if device_of(point) is not None and any(d.mountpoint == point for d in daemons):
-            raise Refused(f"{mountpoint} is a mount of another cluster; choose another --mount")
-    elif mounted:
+    ours = [d for d in all_daemons() if d.directory == client or d.pid == claimed]
+    # A revived daemon has no pid file until the nodes run, and before it there is only its keeper.
+    is_here = any(d.mountpoint == point for d in ours) or keeper_of(mountpoint, client) is not None
+    serving = [d for d in ours if claimed is not None or (was_revived(d) and is_local(d.pid))]
+    if serving and not is_here:
         raise Refused(
-            f"this cluster is mounted at {mounted[0]} already: use that path with "
-            f"--mount, or first run 'cfs umount {quoted(mounted[0])}'"
+            f"this cluster is mounted at {serving[0].mountpoint} already: use that path with "
+            f"--mount, or first run 'cfs umount {quoted(serving[0].mountpoint)}'"
         )
+    if top is None or (is_here and not is_foreign(top, client)):
+        return
+    if daemons(mountpoint) or not is_gone(mountpoint):
+        raise Refused(f"{mountpoint} is a mount of another cluster; choose another --mount")
 
 
 def _check_no_mount(context: typer.Context) -> None:
@@ -547,8 +583,6 @@ def _create(
         followed=None if follow is None else cluster.join_primary(state / "meta1", name, follow),
         level=level,
     )
-    if os.geteuid() and follow is None:
-        (state / UNOWNED_FILE).touch()
 
 
 def _join(state: Path, role: str, name: str, disks: tuple[Path, ...] = ()) -> None:

@@ -10,6 +10,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
+from cfs.cli import up_state
 from cfs.cli.commands import up
 from cfs.core.api.cluster import Profile
 from cfs.core.errors import Refused
@@ -113,7 +114,7 @@ def test_follow_is_checked_once_a_restored_node_has_rewritten_its_site_link(
         if followed:
             write_member(meta / "site")
 
-    meta, started, member = tmp_path / "meta1", [], SimpleNamespace(cluster_id=followed)
+    meta, started, member = tmp_path / "meta1", [], SimpleNamespace(cluster_id=followed, port=0)
     write_member(meta)
     (meta / "cfs.toml").touch()
     (tmp_path / "invitation").touch()
@@ -170,11 +171,16 @@ def test_a_signal_during_the_start_stops_a_foreground_cluster_cleanly(name, when
 
 
 def daemon_appears(monkeypatch, mountpoint, client, *, after):
-    """Mount a path, and let its daemon be missing from the first `after` searches."""
+    """Mount a path with a keeper, and let its daemon be missing from the first `after` searches."""
     words = [b"cfs", b"mount", b"--foreground", b"--dir", bytes(client), bytes(mountpoint)]
-    searches = itertools.chain([[]] * after, itertools.repeat([(os.getpid(), words)]))
+    keeper = 1, [b"", b"-I", b"-S", b"/keeper.py", b"", b"", b"", *words[-2:], b""]
+    searches = itertools.chain([[keeper]] * after, itertools.repeat([keeper, (os.getpid(), words)]))
     monkeypatch.setattr(up.processes, "command_lines", lambda: next(searches))
-    monkeypatch.setattr(up, "device_of", lambda _: "0:99")
+    monkeypatch.setattr("cfs.fs.node.daemons.is_connected", lambda _: True)
+    (table := mountpoint.with_name("table")).write_text(
+        f"2 1 0:99 / {mountpoint} rw - fuse.cfs cfs:local rw\n"
+    )
+    monkeypatch.setattr("cfs.fs.gateway.fuse.mount_table.TABLE", table)
 
 
 @pytest.mark.parametrize("searches", [0, 1, 2])
@@ -187,3 +193,64 @@ def test_the_mount_of_another_cluster_is_refused(tmp_path, monkeypatch):
     daemon_appears(monkeypatch, tmp_path / "mnt", tmp_path / "other/client", after=0)
     with pytest.raises(Refused, match="a mount of another cluster"):
         up._check_mount(tmp_path / "state", tmp_path / "mnt")
+
+
+def invoke(state, monkeypatch):
+    """Run `cfs up` until it would start the nodes, and return the exception that has ended it."""
+    monkeypatch.setattr(up, "remember", lambda _: None)
+    monkeypatch.setattr(up, "_start_cluster", Mock(side_effect=ProcessError("starting")))
+    app = typer.Typer()
+    app.command()(up.up)
+    return CliRunner().invoke(app, ["--state", str(state), "--no-mount", "--groups", "4"]).exception
+
+
+@pytest.mark.parametrize(
+    ("step", "calls"),
+    [("write_configuration", 0), ("write_configuration", 1), ("move_directory", 0)],
+)
+def test_an_interrupted_creation_is_finished(tmp_path, monkeypatch, step, calls):
+    real, counter = getattr(up.cluster, step), itertools.count()
+
+    def interrupted(*arguments):
+        if next(counter) == calls:
+            raise KeyboardInterrupt
+        real(*arguments)
+
+    monkeypatch.setattr(up.cluster, step, interrupted)
+    monkeypatch.setattr(up.os, "geteuid", lambda: 1000)
+    assert isinstance(invoke(tmp_path, monkeypatch), SystemExit)
+    member = up.NodeDirectory(tmp_path / "meta1").membership()
+    assert str(invoke(tmp_path, monkeypatch)) == "starting"
+    assert up.configuration_of(tmp_path / "meta1").node.port == member.port
+    assert up.configuration_of(tmp_path / "admin").node.role == "admin"
+    assert up.NodeDirectory(tmp_path / "admin").membership().cluster_id == member.cluster_id
+    assert (tmp_path / up.UNOWNED_FILE).exists()
+
+
+def test_a_node_of_cluster_init_is_not_taken_for_an_interrupted_creation(tmp_path, monkeypatch):
+    up.cluster.init(tmp_path / "meta1", up.HOST, up.free_port(), groups=4)
+    assert "holds a node already" in str(invoke(tmp_path, monkeypatch))
+    assert (tmp_path / "meta1/admin/cfs.toml").exists()
+
+
+def test_a_second_command_waits_for_the_first(tmp_path, monkeypatch):
+    monkeypatch.setattr(up_state, "TURN_S", 0.2)
+    with up_state.locked(state := tmp_path / "new/state"):
+        assert "another cfs up still works" in str(invoke(state, monkeypatch))
+        assert not list(state.iterdir())
+        assert str(invoke(tmp_path / "new/other", monkeypatch)) == "starting"
+    for _ in range(2):  # a command that has failed holds no lock
+        assert str(invoke(state, monkeypatch)) == "starting"
+
+
+def test_another_program_at_the_saved_s3_address_is_not_taken_for_the_gateway(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(up.up_gateway, "RELEASE_S", 0)
+    monkeypatch.setattr(up.processes, "start", Mock(side_effect=ProcessError("starting")))
+    (tmp_path / "gateway").mkdir()
+    (tmp_path / "gateway/s3").write_text(f"{up.HOST}:{(port := up.free_port())}\n")
+    with socket.create_server((up.HOST, port)), pytest.raises(ProcessError, match="cannot serve"):
+        up.up_gateway.start(tmp_path, [], "", up.free_port, "")
+    with pytest.raises(ProcessError, match="starting"):
+        up.up_gateway.start(tmp_path, [], "", up.free_port, "")

@@ -1,0 +1,152 @@
+"""Guards a `cfs up` state directory against other commands, and against foreign processes.
+
+A copy of a running cluster's state has pid files that name the processes of the original. The
+processes of a state that was removed or moved still name its former path.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import typer
+
+from cfs.core.errors import CfsError, Refused
+from cfs.fs.console import launcher
+from cfs.fs.disk.whole import make_directory
+from cfs.fs.display.escaping import quoted
+from cfs.fs.gateway.fuse.mount_table import resolved
+from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.node import processes
+from cfs.fs.node.address import is_free
+from cfs.fs.node.configuration import FILE_NAME
+from cfs.fs.node.daemons import Daemon, all_daemons, is_connected, is_local, was_revived
+
+CONSOLE = f"admin/{launcher.RUN_DIRECTORY}"
+TURN_S = 600.0
+"""How long to wait for another `cfs up`, whose own waits add up to several minutes."""
+_POLL_S = 0.1
+
+
+@contextmanager
+def locked(state: Path) -> Iterator[None]:
+    """Keep other `cfs up` commands out of a state directory. Raises Refused, OSError.
+
+    The directories that are created for the lock are removed again if they stay empty.
+    """
+    missing = [path for path in (state, *state.parents) if not os.path.lexists(path)]
+    deadline, has_told = time.monotonic() + TURN_S, False
+    while (lock := _try_lock(state)) is None:
+        if time.monotonic() > deadline:
+            raise Refused(f"another cfs up still works on {state}; end it, or try again later")
+        if not has_told:
+            typer.echo(f"waiting for another cfs up on {state}", err=True)
+            has_told = True
+        time.sleep(_POLL_S)
+    try:
+        yield
+    finally:
+        with suppress(OSError):
+            for path in missing:
+                path.rmdir()
+        os.close(lock)
+
+
+def original_of(state: Path, name: str) -> Path | None:
+    """Return the other state directory whose process a copied pid file names, if there is one.
+
+    A directory that was moved has no original, and keeps its processes.
+    """
+    pid = processes.running(state / name)
+    for server, directory in _servers() if pid else ():
+        original = directory.parent / name
+        with suppress(OSError):
+            if server == pid == processes.running(original) and not original.samefile(state / name):
+                return directory.parent
+    return None
+
+
+def require_no_original(state: Path) -> None:
+    """Raise Refused if this is a copy of a running cluster, with the same ports and identities."""
+    for name in (*sorted(file.parent.name for file in state.glob(f"*/{FILE_NAME}")), CONSOLE):
+        if original := original_of(state, name) or _restarted_original(state / name):
+            raise Refused(
+                f"{state} is a copy of {original}, which is running: use that directory with "
+                f"--state, or first run 'cfs down --state {quoted(original)}'"
+            )
+
+
+def require_no_orphans(state: Path) -> None:
+    """Raise Refused if processes have outlived their directories here; they still write there."""
+    here = Path(resolved(state))
+    unclaimed = {
+        pid: directory
+        for pid, directory in _servers()
+        if directory.name != "admin"  # the console's pid file is elsewhere
+        and is_local(pid)
+        and Path(resolved(directory.parent)) == here
+        and processes.running(directory) is None
+    }
+    mounts = [daemon for daemon in all_daemons() if daemon.pid in unclaimed]
+    is_removed = not all((directory / FILE_NAME).exists() for directory in unclaimed.values())
+    if is_removed or any(map(_has_lost_its_pid_file, mounts)):
+        steps = [f"cfs umount --force {quoted(daemon.mountpoint)}" for daemon in mounts]
+        if nodes := sorted(unclaimed.keys() - {daemon.pid for daemon in mounts}):
+            steps.append(f"kill {' '.join(map(str, nodes))}")
+        raise Refused(
+            f"processes still run whose directories in {state} were removed or moved: if the state "
+            f"was moved, run cfs down with its new path; otherwise run '{'; '.join(steps)}'"
+        )
+
+
+def _try_lock(state: Path) -> int | None:
+    """Return a descriptor that locks the state directory, or None if another command has it."""
+    if not state.exists():
+        make_directory(state, mode=0o777)
+    with ExitStack() as opened, suppress(BlockingIOError, FileNotFoundError):
+        lock = os.open(state, os.O_RDONLY | os.O_DIRECTORY)
+        opened.callback(os.close, lock)
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if os.path.samestat(os.fstat(lock), state.stat()):  # the last holder may have removed it
+            opened.pop_all()
+            return lock
+    return None
+
+
+def _has_lost_its_pid_file(daemon: Daemon) -> bool:
+    """Return whether a daemon serves without a pid file, which only a successor may do."""
+    is_successor = daemon.has("--take-over") or was_revived(daemon)
+    return not is_successor and is_connected(daemon.pid) and not processes.running(daemon.directory)
+
+
+def _restarted_original(node: Path) -> Path | None:
+    """Return the other state directory from which a stopped node runs and occupies its port."""
+    if processes.running(node) is not None:
+        return None
+    try:
+        member = NodeDirectory(node).membership()
+    except (CfsError, OSError):  # the start of the node reports it
+        return None
+    if not member.port or is_free((member.host, member.port)):
+        return None
+    for _, other in _servers():
+        with suppress(CfsError, OSError):
+            is_twin = other.name == node.name and NodeDirectory(other).membership() == member
+            if is_twin and not other.samefile(node):
+                return other.parent
+    return None
+
+
+def _servers() -> Iterator[tuple[int, Path]]:
+    """Yield the pid and the `--dir` of each node, gateway, console and mount daemon."""
+    for pid, words in processes.command_lines():
+        if b"--dir" in words[:-1] and (
+            b"serve" in words or {b"mount", b"--foreground"} <= {*words}
+        ):
+            directory = Path(os.fsdecode(words[words.index(b"--dir") + 1]))
+            if directory.is_absolute():  # as `cfs up` writes it
+                yield pid, directory
