@@ -170,9 +170,7 @@ def up(
     protocols = up_gateway.protocols(nfs=nfs, smb=smb)
     turn = _take_turn(context, state)
     key, is_restored = up_key.requested(), _is_restored(state)
-    if _is_half_created(state):
-        cluster.finish_creation(state / "meta1", state / "admin", LOG_FILE)
-    exists = (state / "admin" / FILE_NAME).exists() or is_restored
+    exists = _has_cluster(state) or is_restored
     disks, metas, storages = _with_disks(context, state, disks or [], disks_in, metas, storages)
     dealt = up_disks.deal(state, disks, storages)
     places = storages if exists else up_disks.count_devices(dealt) or storages
@@ -187,14 +185,8 @@ def up(
         _create(state, requested, shards, groups, name, follow, chosen)
     elif follow is not None and not is_restored:
         _check_followed(state, follow)
-    is_secondary = (state / "meta1" / "site").exists() if exists else follow is not None
-    if os.geteuid() and _is_unstarted(state) and not is_secondary:
-        (state / UNOWNED_FILE).touch()
-    remember(state)
-    if (state / PLANNED_FILE).exists() or any(state.glob(f"storage*/{FILE_NAME}")):
-        metas = _explicit_count(context, "metas", metas)
-        storages = storages if disks else _explicit_count(context, "storages", storages)
-    wanted = _plan(state, metas, storages)
+    _note_state(state, is_new_secondary=not exists and follow is not None)
+    wanted = _plan(state, *_counts(context, state, metas, storages, has_disks=bool(disks)))
 
     def start() -> None:
         present, addresses = _present(state, wanted), _addresses(state) if metrics else NoMetrics()
@@ -227,6 +219,31 @@ def _take_turn(context: typer.Context, state: Path) -> ExitStack:
     up_state.require_no_original(state)
     up_state.require_no_orphans(state)
     return turn
+
+
+def _has_cluster(state: Path) -> bool:
+    """Return whether the state has a configured cluster, after finishing an interrupted one."""
+    if _is_half_created(state):
+        cluster.finish_creation(state / "meta1", state / "admin", LOG_FILE)
+    return (state / "admin" / FILE_NAME).exists()
+
+
+def _note_state(state: Path, *, is_new_secondary: bool) -> None:
+    """Remember the state directory, and whether its root directory is still to get its owner."""
+    is_secondary = is_new_secondary or (state / "meta1" / "site").exists()
+    if os.geteuid() and _is_unstarted(state) and not is_secondary:
+        (state / UNOWNED_FILE).touch()
+    remember(state)
+
+
+def _counts(
+    context: typer.Context, state: Path, metas: int, storages: int, *, has_disks: bool
+) -> tuple[int, int]:
+    """Return the requested numbers of nodes. The defaults apply only to a cluster's first plan."""
+    if (state / PLANNED_FILE).exists() or any(state.glob(f"storage*/{FILE_NAME}")):
+        metas = _explicit_count(context, "metas", metas)
+        storages = storages if has_disks else _explicit_count(context, "storages", storages)
+    return metas, storages
 
 
 def _with_disks(
