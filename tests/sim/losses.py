@@ -17,6 +17,7 @@ from cfs.core.root import commands, findings
 from cfs.fs.root.storage.checks import examiner, inventory, losses
 from cfs.fs.root.storage.placement.repair_scheduler import RepairScheduler
 from cfs.fs.root.storage.segments.orphan_search import ReferenceWindows
+from cfs.fs.root.storage.segments.rescuer import Rescuer
 from cfs.fs.store.jobs import Delete, Put
 from tests.sim import checks, truth
 from tests.sim.cluster import Cluster, Shape
@@ -126,12 +127,13 @@ async def a_lost_disk_returns(scene: Scene) -> None:
     await write_apart(scene, *PATHS)
     machine = scene.cluster.machines["storage1"]
     old = machine.disk, machine.pairs
-    replace_disks(scene, "storage1", "storage2")
-    await repaired(scene)
-    assert await lost_files(scene) == set(PATHS)
-    machine.more_disks["found"] = old
-    machine.kill()
-    await healthy(scene)
+    with patch.object(Rescuer, "_rescue", AsyncMock()):  # its copies would be counted too
+        replace_disks(scene, "storage1", "storage2")
+        await repaired(scene)
+        assert await lost_files(scene) == set(PATHS)
+        machine.more_disks["found"] = old
+        machine.kill()
+        await healthy(scene)
     assert scene.counts()[0] == 3 * len(PATHS)
 
 
