@@ -19,10 +19,8 @@ import trio
 
 from cfs.core.errors import CfsError, cause_of
 from cfs.fs.disk.whole import write_whole
-from cfs.fs.gateway.fuse.mount_table import resolved
-from cfs.fs.node import processes
 from cfs.fs.node.address import is_free
-from cfs.fs.node.daemons import all_daemons
+from cfs.fs.node.daemons import daemons_of
 from cfs.net import listening
 from cfs.net.log import LOG
 
@@ -64,10 +62,8 @@ def warnings(state: Path) -> list[str]:
 
 
 def _is_ours(client: Path, port: int) -> bool:
-    """Return whether a daemon of a client listens on a port. A revived one may have no pid file."""
-    directory, claimed = Path(resolved(client)), processes.running(client)
-    ours = (d for d in all_daemons() if d.directory == directory or d.pid == claimed)
-    return any(_listens(daemon.pid, port) for daemon in ours)
+    """Return whether a daemon of a client listens on a port."""
+    return any(_listens(daemon.pid, port) for daemon in daemons_of(client))
 
 
 def _listens(pid: int, port: int) -> bool:

@@ -43,7 +43,7 @@ from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node import processes
 from cfs.fs.node.address import is_free
 from cfs.fs.node.configuration import FILE_NAME
-from cfs.fs.node.daemons import all_daemons, daemons, is_foreign, is_local, keeper_of, was_revived
+from cfs.fs.node.daemons import daemons, daemons_of, is_foreign, is_local, keeper_of, was_revived
 from cfs.fs.node.discovery import STATE, remember
 from cfs.fs.node.process import configuration_of
 from cfs.fs.node.quantity import ConfigurationError, parse_address, parse_profile, profile_for
@@ -505,7 +505,7 @@ def _check_mount(state: Path, mountpoint: Path) -> None:
     top, claimed = mount_at(point), processes.running(client)
     if (top is None and os.path.lexists(mountpoint)) or (top is not None and top.kind != KIND):
         mount.check_mountpoint(mountpoint)
-    ours = [d for d in all_daemons() if d.directory == client or d.pid == claimed]
+    ours = daemons_of(client)
     # A revived daemon has no pid file until the nodes run, and before it there is only its keeper.
     is_here = any(d.mountpoint == point for d in ours) or keeper_of(mountpoint, client) is not None
     serving = [d for d in ours if claimed is not None or (was_revived(d) and is_local(d.pid))]

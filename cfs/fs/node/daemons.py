@@ -55,6 +55,12 @@ def all_daemons() -> list[Daemon]:
     ]
 
 
+def daemons_of(directory: Path) -> list[Daemon]:
+    """Find the daemons of a client. A revived one has no pid file, and a moved one an old path."""
+    client, claimed = Path(resolved(directory)), processes.running(directory)
+    return [d for d in all_daemons() if d.directory == client or d.pid == claimed]
+
+
 def is_foreign(mount: Mount, directory: Path) -> bool:
     """Return whether a mount is another file system, or is served by another client than this one.
 
@@ -64,9 +70,8 @@ def is_foreign(mount: Mount, directory: Path) -> bool:
     if mount.kind != KIND:
         return True
     points = {other.point for other in mounts() if other.device == mount.device}
-    client, claimed = Path(resolved(directory)), processes.running(directory)
     found = [daemon for daemon in all_daemons() if daemon.mountpoint in points]
-    ours = [daemon for daemon in found if daemon.directory == client or daemon.pid == claimed]
+    ours = [daemon for daemon in daemons_of(directory) if daemon.mountpoint in points]
     keeper = keeper_of(Path(mount.point), directory)
     since = max(map(_started, [keeper, *(daemon.pid for daemon in ours)]))
     return any(
