@@ -6,10 +6,9 @@ Three guarantees, and why they hold:
   covers its whole record. Only the active (highest) log file has unsynced bytes, because each log
   file is synced before the next begins. So after a crash every acknowledged record is intact, and
   anything after the active log file's last indexed record was never synced. Only that is truncated.
-  (A read error in the active log file is raised and never causes truncation.) On a disk that has
-  kept running every byte was synced, so nothing is truncated, however it reads. If an interrupted
-  append does not explain the tail, the disk may have corrupted an acknowledged record: that is a
-  loss.
+  (A file with a read error is never truncated.) On a disk that has kept running every byte was
+  synced, so nothing is truncated, however it reads. If an interrupted append does not explain the
+  tail, the disk may have corrupted an acknowledged record: that is a loss.
 * *A deleted fragment does not come back.* Its tombstone was durable before the index dropped it and
   before its blocks were punched. The tombstone's log file is removed only after every dead record's
   blocks are durably free and the index is durable past it. A replay that meets the record meets the
@@ -17,11 +16,11 @@ Three guarantees, and why they hold:
 * *No other fragment vanishes.* A tombstone names a position and matches only the record there. The
   positions of indexed records are never reused.
 
-A fragment with an intact header and a damaged payload is indexed and queued for repair, because its
-segment may need the good blocks. It is punched instead if an interrupted append explains the
-damage, since a later rebuild would trust its header. Other damage between records is skipped,
-counted and left on the disk. If a tombstone names its position (a half-punched hole), it is punched
-again.
+A fragment with an intact header and a damaged or incomplete payload is indexed and queued for
+repair, because its segment may need the good blocks. It is punched instead if an interrupted append
+explains the damage, since a later rebuild would trust its header. Other damage between records is
+skipped, counted and left on the disk. If a tombstone names its position (a half-punched hole), it
+is punched again.
 
 Lost fragments are recorded in the index (`lost_ms`) in the same commit as the log position after
 them. The root leader sees this in the heartbeat and rebuilds them. A rebuild at a start always
@@ -32,17 +31,21 @@ from __future__ import annotations
 
 import contextlib
 import errno
+from functools import partial
 
 from cfs.core.errors import Corrupt, NoSpace
 from cfs.core.segment.record import ALIGNMENT, RecordKind, aligned, decode_tombstones
 from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.fragment_log import FragmentLog
 from cfs.fs.store.index import PENDING_MAX, FragmentIndex
-from cfs.fs.store.scan import Gap, ScannedRecord, is_unfinished, scan_log_file
+from cfs.fs.store.scan import Gap, Read, ScannedRecord, is_unfinished, scan_log_file
 
 _WINDOW_BYTES = 1 << 20
 READ_ONLY_PENDING_MAX = 200_000
 """The changes that the index of a read-only disk may keep in memory, at 500 bytes each."""
+UNREADABLE_MAX = 256
+"""The unreadable 4 KiB blocks that the replay of the active log file skips. With more, the whole
+disk is failing, perhaps only for a while, and the replay ends."""
 
 
 class PositionLost(Corrupt):
@@ -144,14 +147,14 @@ def _replay_log_file(
     rebuild: bool = False,
     read_only: bool = False,
 ) -> int:
-    """Replay one fragment log file and return the end of its last usable record.
+    """Replay one fragment log file and return the end of the part that must be kept.
 
     In a rebuild, data known to be synced needs no `verify`, because its headers suffice. Other data
     is read past the page cache; see `engine` on failed syncs.
     """
     end = start
     maybe_unsynced = log_file == log.active and verify
-    reader = _Reader(log, log_file, tolerant=not maybe_unsynced, stored=maybe_unsynced)
+    reader = _Reader(log, log_file, stored=maybe_unsynced)
     events = scan_log_file(
         reader,
         disk_id=log.disk_id,
@@ -166,10 +169,11 @@ def _replay_log_file(
                 damage[log_file, event.offset] = event.length
             if (record := event.header) is None:
                 continue
-            is_torn = maybe_unsynced and not rebuild and _is_unfinished(log, event.offset)
+            may_be_torn = maybe_unsynced and not rebuild and not reader.unreadable
+            is_torn = may_be_torn and _is_unfinished(log, event.offset)
             is_fragment = record.kind is RecordKind.FRAGMENT
             if is_torn or not is_fragment or index.get(record.segment, record.index):
-                if not reader.failed:  # never punch data that was unreadable
+                if not reader.unreadable:  # never punch data that was unreadable
                     index.add_dead(log_file, event.offset, event.length)
                 continue
             log.forget(log_file, event.offset, event.length)  # a cached copy could hide the damage
@@ -186,7 +190,7 @@ def _replay_log_file(
             if damage:  # a replay that resumes here would not see the damage
                 index.note_loss(now_ms)
             _commit(index, log_file, end)
-    return end
+    return max(end, aligned(log.size(log_file))) if reader.unreadable else end
 
 
 def _replay_record(
@@ -233,7 +237,7 @@ def _end_active(
 
 def _is_unfinished(log: FragmentLog, offset: int) -> bool:
     log_file = log.active
-    read = _Reader(log, log_file, tolerant=False, stored=True)
+    read = partial(log.read_stored, log_file)
     size = log.size(log_file)
     return is_unfinished(read, disk_id=log.disk_id, log_file=log_file, offset=offset, size=size)
 
@@ -243,42 +247,40 @@ class _Reader:
 
     With `stored`, it reads the fragment log in large windows that bypass the page cache.
 
-    With `tolerant` an unreadable block reads as 0xff: no record, no hole.
+    A block that is unreadable twice reads as 0xff: no record, no hole.
     """
 
-    def __init__(self, log: FragmentLog, log_file: int, *, tolerant: bool, stored: bool) -> None:
-        self.failed = False
+    def __init__(self, log: FragmentLog, log_file: int, *, stored: bool) -> None:
+        self.unreadable: set[int] = set()
         self._log = log
         self._log_file = log_file
-        self._tolerant = tolerant
-        self._read = self._windowed if stored else self._cached
+        self._stored = stored
+        self._exact = partial(log.read_stored if stored else log.read, log_file)
+        self._read: Read = self._windowed if stored else self._exact
         self._window = b""
         self._window_at = 0
 
     def __call__(self, offset: int, length: int) -> bytes:
         try:
-            return self._try(offset, length)
-        except OSError as error:
-            if not self._tolerant or error.errno != errno.EIO:
-                raise
-        if length <= ALIGNMENT:
-            self.failed = True
-            return b"\xff" * length
-        return b"".join(
-            self(at, min(ALIGNMENT, offset + length - at))
-            for at in range(offset, offset + length, ALIGNMENT)
-        )
-
-    def _try(self, offset: int, length: int) -> bytes:
-        try:
             return self._read(offset, length)
         except OSError as error:
             if error.errno != errno.EIO:
                 raise
-        return self._read(offset, length)  # retry once
+        self._read = self._exact  # a window fails for any of its sectors
+        first = offset - offset % ALIGNMENT
+        blocks = b"".join(map(self._block, range(first, offset + length, ALIGNMENT)))
+        return blocks[offset - first :][:length]
 
-    def _cached(self, offset: int, length: int) -> bytes:
-        return self._log.read(self._log_file, offset, length)
+    def _block(self, offset: int) -> bytes:
+        for _ in range(0 if offset in self.unreadable else 2):
+            try:
+                return self._exact(offset, ALIGNMENT)
+            except OSError as error:
+                is_failing = self._stored and len(self.unreadable) >= UNREADABLE_MAX
+                if error.errno != errno.EIO or is_failing:
+                    raise
+        self.unreadable.add(offset)
+        return b"\xff" * ALIGNMENT
 
     def _windowed(self, offset: int, length: int) -> bytes:
         at = offset - self._window_at

@@ -52,7 +52,7 @@ class Gap(msgspec.Struct, frozen=True):
     length: int
     damaged: bool
     header: Record | None = None
-    """Set if the damaged range is a fragment or stub with a valid header and a corrupt payload."""
+    """Set if the damaged range is a fragment or stub with a valid header and a bad payload."""
 
 
 def scan_log_file(
@@ -61,10 +61,10 @@ def scan_log_file(
     """Yield the records and gaps of `[start, size)`; the last record may lack its padding."""
     offset = start
     while offset < size:
-        record = _record_at(read, disk_id, log_file, offset, size)
+        record = _record_at(read, disk_id, log_file, offset)
         if record is None:
             gap = _gap_at(read, disk_id, log_file, offset, size)
-        elif (payload := _payload(read, record, offset, verify=verify)) is None:
+        elif (payload := _payload(read, record, offset, size, verify=verify)) is None:
             header = record if record.kind in (RecordKind.FRAGMENT, RecordKind.STUB) else None
             gap = Gap(offset, min(record.span, size - offset), damaged=True, header=header)
         else:
@@ -96,14 +96,13 @@ def is_unfinished(read: Read, *, disk_id: bytes, log_file: int, offset: int, siz
     return True
 
 
-def _record_at(read: Read, disk_id: bytes, log_file: int, offset: int, size: int) -> Record | None:
-    record = decode_header(read(offset, HEADER_BYTES_MAX), place_of(disk_id, log_file, offset))
-    if record is None or offset + record.length > size:
+def _record_at(read: Read, disk_id: bytes, log_file: int, offset: int) -> Record | None:
+    return decode_header(read(offset, HEADER_BYTES_MAX), place_of(disk_id, log_file, offset))
+
+
+def _payload(read: Read, record: Record, offset: int, size: int, *, verify: bool) -> bytes | None:
+    if offset + record.length > size:
         return None
-    return record
-
-
-def _payload(read: Read, record: Record, offset: int, *, verify: bool) -> bytes | None:
     needed = record.kind in (RecordKind.TOMBSTONE, RecordKind.STUB)
     if not verify and not needed:
         return b""
@@ -127,10 +126,7 @@ def _gap_at(read: Read, disk_id: bytes, log_file: int, offset: int, size: int) -
         for inner in range(0, len(chunk), ALIGNMENT):
             if chunk[inner : inner + 4] == RECORD_MAGIC:
                 candidate = at + inner
-                if (
-                    candidate > offset
-                    and _record_at(read, disk_id, log_file, candidate, size) is not None
-                ):
+                if candidate > offset and _record_at(read, disk_id, log_file, candidate):
                     damaged = damaged or chunk[:inner] != bytes(inner)
                     return Gap(offset, candidate - offset, damaged)
         damaged = True

@@ -13,6 +13,8 @@ import pytest
 from cfs.core.errors import Corrupt, NoSpace, NotFound, Refused, Unavailable
 from cfs.fs.store.buffered import IndexDamaged
 from cfs.fs.store.engine import DRIVES_EVERY, FILES_EVERY, Disk
+from cfs.fs.store.fragment_log import FragmentLog
+from cfs.fs.store.recovery import UNREADABLE_MAX
 
 from .rig import Rig, delete, listing, make_put, read, segment_of, store
 
@@ -263,6 +265,81 @@ def test_a_replay_keeps_the_good_blocks_of_a_damaged_fragment(damaged, index_is)
     assert bytes(good) == noise(damaged, 100_000)[:65_536]
     with pytest.raises(Corrupt):
         read(disk, damaged)
+
+
+def test_a_rebuild_keeps_the_good_blocks_of_a_fragment_whose_end_is_cut_off():
+    rig = Rig()
+    disk = rig.open()
+    store(disk, make_put(1, noise(1, 100_000)), make_put(2, noise(2, 100_000)))
+    entry = disk.find(segment_of(2), 0)[1]
+    disk.close()
+    rig.directory.open("00000001.volume").truncate(entry.payload_at + 70_000)
+    disk = rig.open()
+    assert disk.counts().lost_ms
+    assert disk.counts().suspects == [(segment_of(2), 0)]
+    store(disk, make_put(3, b"next"))
+    assert bytes(disk.read(segment_of(2), 0, 0, 65_536)[1]) == noise(2, 100_000)[:65_536]
+    with pytest.raises(Corrupt):
+        read(disk, 2)
+    store(disk, make_put(2, noise(2, 100_000), repair=True))
+    rig.store.durable.clear()
+    rig.crash()
+    disk = rig.open()
+    assert [read(disk, n) for n in (1, 2, 3)] == [noise(1, 100_000), noise(2, 100_000), b"next"]
+
+
+def with_bad_sectors(patch, sectors):
+    """Fail every read of a log that includes one of some offsets."""
+
+    def failing(read_range):
+        def guarded(log, log_file, offset, length):
+            if any(offset <= sector < offset + length for sector in sectors):
+                raise OSError(errno.EIO, "bad sector")
+            return read_range(log, log_file, offset, length)
+
+        return guarded
+
+    for name in ("read", "read_stored"):
+        patch.setattr(FragmentLog, name, failing(getattr(FragmentLog, name)))
+
+
+@pytest.mark.parametrize("index_is", ["lost", "outdated"])
+@pytest.mark.parametrize("damaged", [2, 3])
+@pytest.mark.parametrize("within", [0, 70_000])
+def test_a_bad_sector_in_the_newest_log_costs_only_its_fragment(within, damaged, index_is):
+    rig = Rig()
+    disk = rig.open()
+    for number in (1, 2, 3):
+        store(disk, make_put(number, noise(number, 100_000)))
+    sector, size = disk.find(segment_of(damaged), 0)[1].offset + within, disk.log.end
+    if index_is == "lost":
+        rig.store.durable.clear()
+    rig.crash()
+    with pytest.MonkeyPatch.context() as patch:
+        with_bad_sectors(patch, [sector])
+        disk = rig.open()
+        assert disk.counts().lost_ms
+        assert disk.log.end == size
+        assert [n for n, _ in listing(disk)] == [n for n in (1, 2, 3) if within or n != damaged]
+        assert all(read(disk, n) == noise(n, 100_000) for n in {1, 2, 3} - {damaged})
+        disk.close()
+    rig.store.durable.clear()
+    rig.store.crash()
+    assert read(rig.open(), damaged) == noise(damaged, 100_000), "the sector has recovered"
+
+
+@pytest.mark.parametrize("excess", [0, 1])
+def test_a_disk_with_too_many_bad_sectors_is_left_as_it_is(excess):
+    rig = Rig()
+    payload = noise(1, (UNREADABLE_MAX + 2) * 4096)
+    store(rig.open(), make_put(1, payload))
+    rig.crash()
+    with pytest.MonkeyPatch.context() as patch:
+        with_bad_sectors(patch, range(4096, (UNREADABLE_MAX + 1 + excess) * 4096, 4096))
+        with pytest.raises(OSError, match="bad sector") if excess else contextlib.nullcontext():
+            rig.open().close()
+    rig.crash()
+    assert read(rig.open(), 1) == payload
 
 
 def test_an_interrupted_repair_leaves_the_good_blocks():
