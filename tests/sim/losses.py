@@ -127,7 +127,7 @@ async def a_lost_disk_returns(scene: Scene) -> None:
     await write_apart(scene, *PATHS)
     machine = scene.cluster.machines["storage1"]
     old = machine.disk, machine.pairs
-    with patch.object(Rescuer, "_rescue", AsyncMock()):  # its copies would be counted too
+    with patch.object(Rescuer, "rescue", AsyncMock()):  # its copies would be counted too
         replace_disks(scene, "storage1", "storage2")
         await repaired(scene)
         assert await lost_files(scene) == set(PATHS)

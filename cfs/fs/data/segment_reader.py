@@ -75,6 +75,9 @@ class SegmentReader:
             rows = _rows_of(segment, memoryview(whole)[: container.table_length(whole)])
             return [container.extract(whole, row) for row in rows]
         rows = [row for row in await self.table(segment) if row.at in wanted]
+        return await self._read_rows(segment, rows)
+
+    async def _read_rows(self, segment: Segment, rows: Sequence[Row]) -> list[EncryptedChunk]:
         chunks: dict[Row, EncryptedChunk] = {}
 
         async def read_run(run: list[Row]) -> None:
@@ -89,15 +92,20 @@ class SegmentReader:
 
     async def read_intact(self, segment: Segment, wanted: Collection[int]) -> list[EncryptedChunk]:
         """Read the chunks at the offsets `wanted`, leaving out lost ones. Raises Unavailable."""
+        try:
+            rows = await self.table(segment)
+        except (Corrupt, NotFound):
+            return []
+        return await self.read_intact_rows(segment, [row for row in rows if row.at in wanted])
+
+    async def read_intact_rows(self, segment: Segment, rows: Sequence[Row]) -> list[EncryptedChunk]:
+        """Like `read_intact`, for rows of a table that was read already."""
         with suppress(Corrupt, NotFound):
-            return await self.read(segment, wanted)
+            return await self._read_rows(segment, rows)
         chunks: list[EncryptedChunk] = []
-        with suppress(Corrupt, NotFound):  # without the table, or the segment, all are lost
-            for row in await self.table(segment):
-                if row.at in wanted:
-                    with suppress(Corrupt):
-                        blob = await self._read(segment, row.at, row.stored)
-                        chunks.append(container.chunk_from_row(row, memoryview(blob)))
+        for row in rows:
+            with suppress(Corrupt, NotFound):
+                chunks += await self._read_rows(segment, [row])
         return chunks
 
     async def read_copies(self, refs: Iterable[ChunkRef]) -> list[EncryptedChunk]:

@@ -184,13 +184,14 @@ class RootServer:
     def _sites(
         self, runtime: Runtime, links: Links | None, data: DataPath | None, access: Access
     ) -> SiteReplication | None:
-        namespace = self.namespace
-        if links is None or data is None or namespace.trees is None:
+        namespace, rescuer = self.namespace, self.storage.rescuer
+        if links is None or data is None or rescuer is None or namespace.trees is None:
             return None
         return SiteReplication(
             runtime,
             snapshots=namespace.snapshots,
             data=data,
+            rescuer=rescuer,
             links=links,
             client=namespace.trees.client,
             capacity=self.storage.capacity,

@@ -7,7 +7,7 @@ times and their snapshots do not change. Every step can be repeated.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -19,18 +19,14 @@ from cfs.core.api.site import GetSite
 from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import CfsError, Corrupt, NotFound, Refused
-from cfs.core.ids import ChunkId, segment_before
-from cfs.core.meta.chunk_search import MISSING
+from cfs.core.ids import ChunkId
 from cfs.core.meta.queries import Reference
 from cfs.core.root import commands
 from cfs.fs.data.fragments import Segment
-from cfs.fs.data.segment_reader import SegmentReader
-from cfs.fs.root.runtime.replica import RootReplica
-from cfs.fs.root.runtime.sweep import Shards
+from cfs.fs.data.segment_reader import Reader, SegmentReader
+from cfs.fs.root.runtime.runtime import Runtime
 from cfs.fs.root.sites.link import Connect, Link
-from cfs.fs.root.storage.segments.dispatcher import Copied
-from cfs.fs.root.storage.segments.locator import Locator
-from cfs.fs.root.storage.segments.relocator import DataPath, Relocator
+from cfs.fs.root.storage.segments.rescuer import Rescuer
 from cfs.net.handlers import Context, Handler
 from cfs.net.idle_timeout import while_responsive
 from cfs.net.tasks import run_until_error
@@ -44,21 +40,15 @@ class Refetcher:
     """Finds lost chunks and replaces them, on the root leader."""
 
     def __init__(
-        self,
-        *,
-        replica: RootReplica,
-        shards: Shards,
-        locator: Locator,
-        data: DataPath,
-        connect: Connect,
-        paths_of: Callable[[Sequence[int]], Awaitable[Mapping[int, str]]],
+        self, runtime: Runtime, *, rescuer: Rescuer, reader: Reader, connect: Connect
     ) -> None:
-        self._replica = replica
-        self._locator = locator
-        self._data = data
-        self._local = Relocator(shards=shards, data=data)
+        self._replica = runtime.replica
+        self._rescuer = rescuer
+        self._locator = rescuer.locator
+        self._reader = reader
+        self._local = SegmentReader(reader)
         self._connect = connect
-        self._paths_of = paths_of
+        self._paths_of = runtime.paths.names
         self.handlers: Mapping[str, Handler] = {
             "root.find_lost": self._find_lost,
             "root.replace_lost": self._replace_lost,
@@ -69,7 +59,7 @@ class Refetcher:
     async def refetch(self, link: Link, remote: SegmentReader, shard: int, row: Reference) -> int:
         """Fetch the chunks of a segment that was never received; return how many remain missing."""
         chunks = await self._fetch(link, remote, shard, row.segment, row.chunks, everywhere=False)
-        await self._switch(shard, row.segment, chunks, ())
+        await self._rescuer.replace(shard, row.segment, chunks)
         return len(_without(row.chunks, chunks))
 
     async def _users(self, _context: Context, request: api.FindUsers, _payload: Any) -> api.Users:
@@ -93,7 +83,7 @@ class Refetcher:
         async def check(row: Reference) -> None:
             if row.segment in sound and await self._responds(row):
                 return
-            if chunks := _without(row.chunks, await self._readable(row)):
+            if chunks := _without(row.chunks, await self._rescuer.readable(row)):
                 ranges = await self._locator.users([row.segment], [shard])
                 lost[row.segment] = api.LostSegment(
                     shard=shard, segment=row.segment, chunks=chunks, ranges=ranges
@@ -109,11 +99,11 @@ class Refetcher:
         self, _context: Context, request: api.ReplaceLost, _payload: Any
     ) -> api.Replaced:
         shard, segment = self._require_shard(request.shard), request.segment
-        rows = await self._locator.page(shard, segment_before(segment), 1)
-        if not rows or rows[0].segment != segment:  # its files have changed meanwhile
+        row = await self._locator.reference(shard, segment)
+        if row is None:  # its files have changed meanwhile
             return api.Replaced(chunks=0, left=0)
-        intact = await self._readable(rows[0])
-        lost = _without(rows[0].chunks, intact)
+        intact = await self._rescuer.readable(row)
+        lost = _without(row.chunks, intact)
         wanted = {chunk.chunk_id for chunk in lost}
         offered = [ref for ref in request.refs if ref.chunk_id in wanted]
         verified = {c.chunk_id for c in await self._local.read_copies(offered)}
@@ -123,7 +113,7 @@ class Refetcher:
             fetched = await self._from_site(shard, segment, left)
             intact, left = intact + fetched, _without(left, fetched)
         if len(left) < len(lost):
-            await self._switch(shard, segment, intact, refs)
+            await self._rescuer.replace(shard, segment, intact, refs)
         users = await self._locator.users([segment])
         if not users and segment in self._locator.damaged():
             await self._close_finding(segment)
@@ -143,15 +133,10 @@ class Refetcher:
         """Return whether the first and the last bytes of a segment can be read."""
         try:
             await self._local.table(_segment(row))
-            await self._data.reader.read(_segment(row), row.segment_length - 1, 1)
+            await self._reader.read(_segment(row), row.segment_length - 1, 1)
         except (Corrupt, NotFound):
             return False
         return True
-
-    async def _readable(self, row: Reference) -> list[EncryptedChunk]:
-        if row.segment.startswith(MISSING):
-            return []
-        return await self._local.read_intact(_segment(row), {chunk.at for chunk in row.chunks})
 
     async def _from_site(
         self, shard: int, segment: bytes, lost: Sequence[Chunk]
@@ -188,17 +173,6 @@ class Refetcher:
         wanted = {(chunk.chunk_id, chunk.key_version) for chunk in lost}
         refs = [ref for ref in copies.refs if (ref.chunk_id, ref.key_version) in wanted]
         return [*map(encrypted, copies.inline), *await remote.read_copies(refs)]
-
-    async def _switch(
-        self, shard: int, segment: bytes, chunks: Sequence[EncryptedChunk], refs: Sequence[ChunkRef]
-    ) -> None:
-        """Store chunks, and point a segment's extents at them and at `refs`."""
-        if chunks:
-            await self._data.ready()
-            avoid = {segment} | self._locator.damaged()
-            refs = [*refs, *await self._data.uploader.pack(chunks, avoid=avoid)]
-        if refs:
-            await self._local.switch(Copied({segment: tuple(refs)}, []), lambda _: [shard])
 
     async def _close_finding(self, segment: bytes) -> None:
         finding = Finding(

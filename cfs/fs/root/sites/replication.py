@@ -18,7 +18,7 @@ from cfs.fs.root.sites.controls import Controls
 from cfs.fs.root.sites.failback import Failback
 from cfs.fs.root.sites.failover import Failover
 from cfs.fs.root.sites.follower import Follower
-from cfs.fs.root.sites.link import Connect, Link, Links
+from cfs.fs.root.sites.link import Link, Links
 from cfs.fs.root.sites.missing import MissingData
 from cfs.fs.root.sites.overruling import Overruling
 from cfs.fs.root.sites.refetch import Refetcher
@@ -26,7 +26,6 @@ from cfs.fs.root.sites.resolving import Resolving
 from cfs.fs.root.sites.settings import SettingsMerge
 from cfs.fs.root.sites.source import Source
 from cfs.fs.root.sites.state import SiteState
-from cfs.fs.root.storage.segments.locator import Locator
 from cfs.fs.root.storage.segments.rescuer import Rescuer
 from cfs.fs.root.storage.segments.rewriter import DataPath
 from cfs.net.workers import Worker
@@ -41,6 +40,7 @@ class SiteReplication:
         *,
         snapshots: Snapshots,
         data: DataPath,
+        rescuer: Rescuer,
         links: Links,
         client: Client,
         capacity: Callable[[], int | None],
@@ -71,11 +71,10 @@ class SiteReplication:
         self._overruling = overruling = Overruling(
             runtime, connect=connect, settings=settings, reviews=reviews
         )
-        locator, self._refetcher = _chunk_search(runtime, data, connect)
-        self._rescuer = Rescuer(runtime, locator=locator, data=data)
+        self._refetcher = Refetcher(runtime, rescuer=rescuer, reader=data.reader, connect=connect)
         missing = MissingData(
             replica=replica,
-            locator=locator,
+            locator=rescuer.locator,
             refetcher=self._refetcher,
             snapshots=snapshots,
             observed=observed,
@@ -84,8 +83,8 @@ class SiteReplication:
             replica=replica, shards=shards, all_shards=all_shards, vault=vault, connect=connect,
             data=data, worker=worker, invite=invite, site_state=site_state, capacity=capacity,
             raise_level=lambda level: administer(UpgradeFinish(level=level)),
-            match_shards=growth.match, locator=locator, missing=missing, lacks_disks=lacks_disks,
-            receiving=overruling.receiving,
+            match_shards=growth.match, locator=rescuer.locator, missing=missing,
+            lacks_disks=lacks_disks, receiving=overruling.receiving,
         )  # fmt: skip
         controls = Controls(
             replica=replica, follower=self.follower, announce=replica.note,
@@ -138,7 +137,6 @@ class SiteReplication:
             on_elected=[self.follower.begin],
             notes=self.follower.lacking_classes,
             workers=[
-                Duty(self._rescuer.worker, self._rescuer.run),
                 Duty(worker, self.follower.run, Scope.SECONDARY),
                 Duty(self.source.worker, self.source.watch, Scope.PRIMARY),
                 Duty(self._overruling.worker, self._overruling.watch, Scope.SECONDARY),
@@ -149,16 +147,3 @@ class SiteReplication:
     def arriving(self) -> bool:
         """Whether replication is storing data that is not referenced yet."""
         return self.follower.busy
-
-
-def _chunk_search(runtime: Runtime, data: DataPath, connect: Connect) -> tuple[Locator, Refetcher]:
-    replica, shards = runtime.replica, runtime.shards
-    locator = Locator(replica=replica, view=runtime.view, shards=shards, calls=runtime.calls)
-    return locator, Refetcher(
-        replica=replica,
-        shards=shards,
-        locator=locator,
-        data=data,
-        connect=connect,
-        paths_of=runtime.paths.names,
-    )

@@ -47,6 +47,7 @@ from cfs.fs.root.storage.segments.rechunker import Rechunker
 from cfs.fs.root.storage.segments.reencryptor import Reencryptor
 from cfs.fs.root.storage.segments.relinker import Relinker
 from cfs.fs.root.storage.segments.relocator import Relocator
+from cfs.fs.root.storage.segments.rescuer import Rescuer
 from cfs.fs.root.storage.segments.retained import KEPT, Retained
 from cfs.fs.root.storage.segments.rewriter import DataPath, Rewriter
 from cfs.fs.root.storage.segments.survey import SegmentUsage, Survey
@@ -87,6 +88,7 @@ class Storage:
             disks_answer=detector.disks_answer,
         )
         self.census = Census(replica, view, detector)
+        self.rescuer = None if data is None else Rescuer(runtime, data)
         self._mover = Mover(replica=replica, fragments=self._fragments, judge=self._inventory())
         self._plans = Plans(
             replica=replica, mover=self._mover, detector=detector, threads=runtime.threads
@@ -100,12 +102,8 @@ class Storage:
             clock=runtime.time,
         )
         self._disks = DiskBalance(runtime, detector, self.scheduler)
-        self.stripes = Stripes(
-            view=view,
-            calls=calls,
-            shards=shards,
-            sweep=Sweep(view=view, shards=shards, calls=calls),
-        )
+        scrub_sweep = Sweep(view=view, shards=shards, calls=calls)
+        self.stripes = Stripes(view=view, calls=calls, shards=shards, sweep=scrub_sweep)
         self._retained = retained = Retained(replica, runtime.vault, self._critically_full)
         collecting = Worker("collector")
         self.collector = Collector(
@@ -155,6 +153,8 @@ class Storage:
         ]
         if data is not None:
             features += self._rewriting(data), self._compaction(data), self._classes(data)
+        if self.rescuer is not None:
+            features.append(Feature(workers=[Duty(self.rescuer.worker, self.rescuer.run)]))
         return features
 
     def capacity(self) -> int | None:
@@ -216,6 +216,7 @@ class Storage:
             fragments=self._fragments,
             shards=self._runtime.shards,
             sweep=self._sweep,
+            rescue=None if self.rescuer is None else self.rescuer.rescue,
         )
 
     def _losses(self) -> Feature:

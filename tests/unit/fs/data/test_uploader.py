@@ -17,6 +17,7 @@ from cfs.core.data import chunking
 from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import NoSpace
 from cfs.core.segment import container
+from cfs.fs.data import holders
 from cfs.fs.data.dedupe import RECENT_S, TIMEOUT_S
 from cfs.fs.data.source import Part
 from cfs.fs.data.uploader import Limits, Run
@@ -249,6 +250,26 @@ def test_a_duplicate_is_used_only_if_its_segment_has_all_fragments(node, fault, 
         reused = {extent.chunk_id for extent in new if extent.segment == segment}
         assert reused == (set() if is_holder else indexed.keys())
         await _survives_any_losses(cluster, new, data)
+
+    run(main)
+
+
+def test_the_answers_and_the_silence_of_holders_expire() -> None:
+    cluster = Cluster(3, Profile(2, 1))
+
+    async def main() -> None:
+        [[extent, *_]] = await cluster.uploader().write([Run(0, noise(300_000))])
+        uploader = cluster.uploader(session=2)
+        hits = await uploader.find([extent.chunk_id])
+        assert hits
+        cluster.nodes[1].hung = True
+        assert await uploader.dedupe.complete(hits) == hits
+        await trio.sleep(holders.VALID_S + 0.1)
+        assert not await uploader.dedupe.complete(hits)
+        cluster.nodes[1].hung = False
+        assert not await uploader.dedupe.complete(hits)
+        await trio.sleep(holders.SILENT_S + 0.1)
+        assert await uploader.dedupe.complete(hits) == hits
 
     run(main)
 

@@ -11,8 +11,10 @@ import trio
 
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.store import FragmentInfo, ListFragmentsReply
+from cfs.core.errors import Unavailable
 from cfs.core.ids import in_volume
 from cfs.core.kv import MemoryStore
+from cfs.core.levels import Newer
 from cfs.core.root import findings
 from cfs.fs.root.cluster.health.census import Census
 from cfs.fs.root.cluster.health.detector import Detector
@@ -89,8 +91,10 @@ def test_a_group_waits_for_a_node_that_may_have_the_only_copy_of_an_uncommitted_
     assert waiting == ({0: "recent writes may need 1: start it"} if waits else {})
 
 
+@pytest.mark.parametrize("failure", [None, Unavailable("no room"), Newer("made up")])
 @pytest.mark.parametrize("exception", ["", "accepted", "garbage", "volume", "no member leaves"])
-def test_a_working_member_stays_while_it_has_good_blocks_of_a_lost_segment(exception) -> None:
+def test_a_working_member_stays_while_it_has_good_blocks_of_a_lost_segment(exception, failure):
+    rescue = AsyncMock(side_effect=failure)
     segment = in_volume(bytes(15) + b"s", 7 if exception == "volume" else 0)
     replica = AsyncMock(state=MemoryStore(), now_ms=lambda: 1)
     replica.propose.side_effect = lambda command: findings.note(replica.state, command)
@@ -107,10 +111,14 @@ def test_a_working_member_stays_while_it_has_good_blocks_of_a_lost_segment(excep
         fragments=fragments,
         shards=AsyncMock(),
         sweep=AsyncMock(),
+        rescue=rescue,
     )
     leaving = [] if exception == "no member leaves" else [0]
     context = SimpleNamespace(findings=0)
     waiting = trio.run(
         lambda: inventory.judge(context, {0: [segment]}, (1, 2, 3), were_read=True, leaving=leaving)
     )
-    assert list(waiting) == ([] if exception else [0])
+    is_rescued = exception in ("accepted", "volume")
+    assert [call.args for call in rescue.await_args_list] == [(segment,)] * is_rescued
+    waits = not exception or (is_rescued and isinstance(failure, Unavailable))
+    assert list(waiting) == [0] * waits

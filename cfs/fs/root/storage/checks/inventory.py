@@ -12,15 +12,24 @@ was listed. No repair ends before a finding covers each segment that it could no
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Collection, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from contextlib import aclosing
 
 import trio
 
 from cfs.core.api.cluster import NodeState
 from cfs.core.api.garbage import unpack_bitmap
-from cfs.core.errors import Malformed, Unavailable
+from cfs.core.errors import CfsError, Malformed, Unavailable
 from cfs.core.ids import DEFAULT_VOLUME, volume_of_segment
+from cfs.core.levels import Newer
 from cfs.core.meta.chunk_search import MISSING
 from cfs.core.place import classes
 from cfs.core.place.group import placement_group_of
@@ -51,6 +60,7 @@ class Inventory:
         fragments: Fragments,
         shards: Shards,
         sweep: Sweep,
+        rescue: Callable[[bytes], Awaitable[None]] | None = None,
     ) -> None:
         self._replica = replica
         self._view = view
@@ -58,6 +68,7 @@ class Inventory:
         self._fragments = fragments
         self._shards = shards
         self._sweep = sweep
+        self._rescue = rescue
 
     async def judge(
         self,
@@ -93,9 +104,9 @@ class Inventory:
             context.last_error = f"segment {lost[0].hex()} has too few fragments left"
         accepted = self._census.shortfalls().accepted if silent else frozenset()
         waiting: dict[int, str] = {}
-        for group in leaving:  # a tenant's losses hold up nothing
-            if any(volume_of_segment(s) == DEFAULT_VOLUME for s in set(in_use[group]) - accepted):
-                waiting[group] = "a damaged segment cannot be moved: see cfs admin findings"
+        for group in leaving:
+            if reason := await self._prepare_leave(in_use[group], accepted):
+                waiting[group] = reason
         for group, nodes in silent.items():
             needed = set(in_use[group]) - (accepted if group in given_up else set())
             if nodes and needed:
@@ -103,6 +114,23 @@ class Inventory:
                 advice = ", or see cfs admin findings" if group in given_up else ""
                 waiting[group] = f"{len(needed)} segments need {names}: start it{advice}"
         return waiting
+
+    async def _prepare_leave(self, segments: Sequence[bytes], accepted: Collection[bytes]) -> str:
+        """Save the readable chunks of a group's lost segments; return any reason to wait.
+
+        The lost chunks of a tenant hold up nothing, because it may have made them up.
+        """
+        if any(volume_of_segment(s) == DEFAULT_VOLUME and s not in accepted for s in segments):
+            return "a damaged segment cannot be moved: see cfs admin findings"
+        for segment in segments:
+            try:
+                if self._rescue is not None:
+                    await self._rescue(segment)
+            except Newer:
+                continue
+            except CfsError as error:
+                return f"the readable part of a damaged segment is not copied yet: {error}"
+        return ""
 
     async def find_unlisted(
         self, context: JobContext, groups: Collection[int], listed: Collection[int]

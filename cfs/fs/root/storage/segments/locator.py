@@ -14,7 +14,7 @@ from cfs.core.api.methods import META_INTERNAL, STORE_TIER_LOCATE, Internal
 from cfs.core.api.store import ChunkRef
 from cfs.core.api.tier import Locate
 from cfs.core.errors import CfsError, Malformed
-from cfs.core.ids import Ino, ShardId, group_of, shard_of
+from cfs.core.ids import Ino, ShardId, group_of, segment_before, shard_of
 from cfs.core.meta import chunk_search, queries
 from cfs.core.meta.chunk_search import MISSING, RANGES_MAX, ChunksFound
 from cfs.core.root import findings
@@ -112,6 +112,11 @@ class Locator:
         """Return the next segments that a shard refers to, with the chunks in use."""
         query = queries.Referred(limit=limit, after=after)
         return (await self._ask(shard, query, queries.References)).references
+
+    async def reference(self, shard: int, segment: bytes) -> queries.Reference | None:
+        """Return the chunks of a segment that a shard uses, or None if it uses none."""
+        rows = await self.page(shard, segment_before(segment), 1)
+        return rows[0] if rows and rows[0].segment == segment else None
 
     async def references(self, shard: int, after: bytes = b"") -> AsyncIterator[queries.Reference]:
         """Yield the segments that a shard refers to, in order."""

@@ -1,4 +1,4 @@
-"""The worker that moves the readable chunks of lost segments into new ones.
+"""Moves the readable chunks of lost segments into new ones.
 
 A segment counts as lost if any range of it has too few fragments. Nothing can rebuild those, so its
 other chunks would stay without redundancy, and their files would be listed as damaged. Their
@@ -7,15 +7,16 @@ extents are switched as for compaction. The finding then covers only the chunks 
 
 from __future__ import annotations
 
-import math
+from collections.abc import Sequence
 
 import trio
 
 from cfs.core.api.cluster import Profile
+from cfs.core.api.store import ChunkRef
 from cfs.core.code import erasure
 from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import CfsError, Corrupt, Malformed, NotFound
-from cfs.core.ids import ChunkId, segment_before, volume_of_key, volume_of_segment
+from cfs.core.ids import ChunkId, volume_of_key, volume_of_segment
 from cfs.core.meta.chunk_search import MISSING
 from cfs.core.meta.queries import Reference
 from cfs.core.place import classes
@@ -30,16 +31,20 @@ from cfs.net.workers import Worker
 
 POLL_S = 5.0
 RETRY_S = 60.0
+RECHECK_S = 3600.0
+"""The time until a segment is read again, because a returning disk may supply more of it."""
 
 
 class Rescuer:
-    """Rescues each lost segment once in a term of the root leader."""
+    """Rescues the segments that the findings list as lost, and others on request."""
 
-    def __init__(self, runtime: Runtime, *, locator: Locator, data: DataPath) -> None:
+    def __init__(self, runtime: Runtime, data: DataPath) -> None:
         self.worker = Worker("rescue")
+        self.locator = Locator(
+            replica=runtime.replica, view=runtime.view, shards=runtime.shards, calls=runtime.calls
+        )
         self._replica = runtime.replica
         self._view = runtime.view
-        self._locator = locator
         self._data = data
         self._relocator = Relocator(shards=runtime.shards, data=data)
         self._due_at: dict[bytes, float] = {}
@@ -55,6 +60,41 @@ class Rescuer:
             failure_event="root_worker_failed",
         )
 
+    async def rescue(self, segment: bytes) -> None:
+        """Move the chunks of a segment that are readable and in use. Raises CfsError."""
+        for shard in range(self._view.map.shard_count):
+            if row := await self.locator.reference(shard, segment):
+                await self.replace(shard, segment, await self.readable(row))
+
+    async def readable(self, row: Reference) -> list[EncryptedChunk]:
+        """Read the chunks that a shard uses, leaving out lost ones. Raises Unavailable."""
+        if row.segment.startswith(MISSING):
+            return []
+        segment = Segment(row.segment, Profile(row.data, row.parity), row.segment_length)
+        try:
+            rows = await self._relocator.table(segment)
+        except (Corrupt, NotFound):
+            return await self._read_without_table(segment, row)
+        wanted = {chunk.at for chunk in row.chunks}
+        return await self._relocator.read_intact_rows(segment, [r for r in rows if r.at in wanted])
+
+    async def replace(
+        self,
+        shard: int,
+        segment: bytes,
+        chunks: Sequence[EncryptedChunk],
+        refs: Sequence[ChunkRef] = (),
+    ) -> None:
+        """Store chunks in a segment's class, and point its extents at them and at `refs`."""
+        if chunks:
+            await self._data.ready()
+            avoid = {segment, *self._lost(), *self.locator.damaged()}
+            held = classes.of_segment(self._view.map, segment)
+            name = "" if segment.startswith(MISSING) else held.name
+            refs = [*refs, *await self._data.uploader.pack(chunks, avoid=avoid, storage_class=name)]
+        if refs:
+            await self._relocator.switch(Copied({segment: tuple(refs)}, []), lambda _: [shard])
+
     def _lost(self) -> list[bytes]:
         known = read_shortfalls(self._replica.state)
         return sorted(s for s in {*known.lost, *known.accepted} if s and not s.startswith(MISSING))
@@ -64,32 +104,12 @@ class Rescuer:
         failure: CfsError | None = None
         for segment in [s for s, at in self._due_at.items() if at <= trio.current_time()]:
             try:
-                for shard in range(self._view.map.shard_count):
-                    await self._rescue(shard, segment)
-                self._due_at[segment] = math.inf
+                await self.rescue(segment)
+                self._due_at[segment] = trio.current_time() + RECHECK_S
             except CfsError as error:
                 self._due_at[segment], failure = trio.current_time() + RETRY_S, error
         if failure is not None:
             raise failure
-
-    async def _rescue(self, shard: int, segment: bytes) -> None:
-        rows = await self._locator.page(shard, segment_before(segment), 1)
-        if not rows or rows[0].segment != segment or not (chunks := await self._read(rows[0])):
-            return
-        await self._data.ready()
-        storage_class = classes.of_segment(self._view.map, segment).name
-        refs = await self._data.uploader.pack(
-            chunks, avoid=self._due_at.keys(), storage_class=storage_class
-        )
-        await self._relocator.switch(Copied({segment: tuple(refs)}, []), lambda _: [shard])
-
-    async def _read(self, row: Reference) -> list[EncryptedChunk]:
-        segment = Segment(row.segment, Profile(row.data, row.parity), row.segment_length)
-        try:
-            await self._relocator.table(segment)
-        except (Corrupt, NotFound):
-            return await self._read_without_table(segment, row)
-        return await self._relocator.read_intact(segment, {chunk.at for chunk in row.chunks})
 
     async def _read_without_table(self, segment: Segment, row: Reference) -> list[EncryptedChunk]:
         """Read chunks where their extents say, as clients do, and trust the blocks' checksums."""
