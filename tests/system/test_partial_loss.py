@@ -34,13 +34,15 @@ def fragments(cluster):
                     yield path, event.offset + event.record.payload_start, event.record
 
 
-def write_segment(cluster, name):
+def write_segment(cluster, name, mount=None):
     """Write small files, which are packed together; return them and their largest segment."""
     before = {record.segment for _, _, record in fragments(cluster)}
     rng = random.Random(name)
     files = {f"{name}{number}": rng.randbytes(12_000) for number in range(100)}
     for file, data in files.items():
-        (cluster.mount / file).write_bytes(data)
+        ((mount or cluster.mount) / file).write_bytes(data)
+    if mount:
+        cfs("umount", mount)
     settle(cluster)
     new = [record for _, _, record in fragments(cluster) if record.segment not in before]
     return files, max(new, key=lambda record: record.segment_length).segment
@@ -58,10 +60,14 @@ def damage(cluster, segment, blocks):
 
 def unreadable(cluster, files):
     remount(cluster)
+    return unreadable_at(cluster.mount, files)
+
+
+def unreadable_at(mount, files):
     lost = set()
     for name, data in files.items():
         try:
-            assert (cluster.mount / name).read_bytes() == data
+            assert (mount / name).read_bytes() == data
         except OSError:
             lost.add(name)
     return lost
@@ -79,6 +85,28 @@ def test_damage_in_different_blocks_of_all_fragments_is_repaired(cluster):
     damage(cluster, segment, {0: range(64)})
     assert not unreadable(cluster, files)
     admin(cluster, "scrub")
+
+
+def test_a_drain_copies_the_readable_files_of_a_tenant_s_lost_segment(cluster, tmp_path):
+    cfs("volume", "create", "red", "--dir", cluster.state / "admin")
+    cluster.up("--storage", "4")
+    admin(cluster, "rebalance")
+    with cluster.mounted(tmp_path / "writer", options=["--volume", "red"]) as mount:
+        files, segment = write_segment(cluster, "tenant", mount)
+    damage(cluster, segment, {0: [1], 2: [1, 3]})  # block 3 needs the fragment that leaves
+    log = next(p for p, _, r in fragments(cluster) if (r.segment, r.index) == (segment, 0))
+    node = log.relative_to(cluster.state).parts[0]
+    cfs("node", "drain", node, "--detach", "--dir", cluster.state / "admin")
+    until(
+        lambda: "still has a fragment" in admin(cluster, "jobs", "--json"),
+        seconds=120 * LENIENT,
+        what="all groups have left the node",
+    )
+    with cluster.mounted(tmp_path / "reader", options=["--volume", "red"]) as mount:
+        assert 0 < len(unreadable_at(mount, files)) < 10  # a block has parts of 6 or 7 files
+    admin(cluster, "findings", "--accept-loss")
+    [job] = [j for j in json.loads(admin(cluster, "jobs", "--json")) if j["kind"] == "drain"]
+    cfs("admin", "job", "attach", job["job_id"], "--dir", cluster.state / "admin")
 
 
 @pytest.mark.parametrize("block", [0, 1])  # the first has the table of chunks

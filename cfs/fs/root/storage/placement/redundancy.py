@@ -154,7 +154,8 @@ class Redundancy:
         if (segment := await self.needed_segment(node)) is not None:
             raise Unavailable(
                 f"{node.name} still has a fragment of segment {segment.hex()} that is not verified "
-                "elsewhere: start the nodes that are down, or run cfs admin scrub --deep"
+                "elsewhere: start the nodes that are down, or run cfs admin scrub --deep and "
+                "resolve any loss in cfs admin findings"
             )
         return {"node": node.name, "groups": moved, "bytes": context.done}
 
