@@ -16,9 +16,10 @@ spread evenly, but the old segments may free only a few disks.
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import filterfalse
+from itertools import accumulate, filterfalse
 from typing import Any
 
 import trio
@@ -168,29 +169,37 @@ class Rewriter:
         context.total = max(context.total, context.done + sum(s.length for s in due))
 
         async def rewrite(batch: list[Segment]) -> None:
-            await self._await_room(work, batch)
-            context.message = f"{work.rewritten} segments re-encoded"
-            await context.pace(2 * sum(s.length for s in batch))
-            await self._rewrite(work, batch)
-            context.advance(sum(s.length for s in batch))
+            while batch:
+                count = await self._await_room(work, batch)
+                part, batch = batch[:count], batch[count:]
+                context.message = f"{work.rewritten} segments re-encoded"
+                await context.pace(2 * sum(s.length for s in part))
+                await self._rewrite(work, part)
+                context.advance(sum(s.length for s in part))
 
         await run_until_error(rewrite, batches(due), at_once=self._relocator.width)
         return {group for name, (group, _) in old.items() if name not in work.unreadable}
 
-    async def _await_room(self, work: _Work, batch: list[Segment]) -> None:
-        """Wait for the space of a batch. A refused write would leave fragments that take more."""
-        number, size = class_of_segment(batch[0].segment_id), sum(s.length for s in batch)
+    async def _await_room(self, work: _Work, batch: list[Segment]) -> int:
+        """Wait for the space of a batch's first segments, and return how many may be written.
+
+        A refused write would leave fragments that take more space.
+        """
+        number = class_of_segment(batch[0].segment_id)
+        sizes = list(accumulate(segment.length for segment in batch))
         async with work.measuring:
             for _ in range(ROOM_WAITS_MAX):
-                if work.room.get(number, 0) >= size:
+                if work.room.get(number, 0) >= sizes[0]:
                     break
                 if number in work.room:  # the heartbeats must show the last writes
                     work.context.message = "waiting for free space"
                     await trio.sleep(WAIT_S_MIN)
                 own = (each for each in self._supplies() if each.storage_class.number == number)
                 room = min((each.coded_room() for each in own), default=math.inf)
-                work.room[number] = max(room / 2, min(room, size))  # clients write too
-            work.room[number] -= size
+                work.room[number] = max(room / 2, min(room, sizes[0]))  # clients write too
+            count = max(1, bisect_right(sizes, work.room[number]))
+            work.room[number] -= sizes[count - 1]
+            return count
 
     async def _old_segments(
         self, groups: Sequence[int], after: bytes
