@@ -22,18 +22,29 @@ _LIKE_CTRL_C = (signal.SIGTERM, signal.SIGHUP)
 
 
 def run(state: Path, start: Callable[[], None], stop: Callable[[], None]) -> None:
-    """Start the cluster, and stop it at a signal or when it fails. Raises ProcessError."""
+    """Start the cluster, and stop it at a signal or when it fails. Raises ProcessError.
+
+    A start that fails leaves a cluster alone that was running before.
+    """
+    is_ours = not _running(state)
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell may have made it ignored
     for number in _LIKE_CTRL_C:
         signal.signal(number, _interrupt)
     try:
         start()
+        is_ours = True
         _watch(state)
     except* KeyboardInterrupt:
         pass
     finally:
         _ignore(signal.SIGINT, *_LIKE_CTRL_C)
-        stop()
+        if is_ours:
+            stop()
+
+
+def _running(state: Path) -> list[Path]:
+    directories = (file.parent for file in sorted(state.glob(f"*/{processes.PID_FILE}")))
+    return [directory for directory in directories if processes.running(directory) is not None]
 
 
 def _interrupt(_number: int, _frame: FrameType | None) -> None:
@@ -49,8 +60,7 @@ def _ignore(*numbers: int) -> None:
 
 def _watch(state: Path) -> None:
     """Raise ProcessError when a process that is running now has ended."""
-    directories = (file.parent for file in sorted(state.glob(f"*/{processes.PID_FILE}")))
-    seen = {d: time.monotonic() for d in directories if processes.running(d) is not None}
+    seen = dict.fromkeys(_running(state), time.monotonic())
     while True:
         time.sleep(POLL_S)
         with suppress(ChildProcessError):

@@ -4,26 +4,46 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
+import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from itertools import compress
 from pathlib import Path
+from typing import TypeVar
+
+import typer
 
 from cfs.cli import up_state
-from cfs.cli.commands.umount import await_revival, clear_dead
+from cfs.cli.commands.umount import (
+    FORCED_S,
+    PROGRESS_POLL_S,
+    await_revival,
+    clear_dead,
+    describe_unstored,
+)
 from cfs.cli.location import ExistingState
 from cfs.cli.output.report import Json, report
 from cfs.cli.serving import last_mountpoint
 from cfs.core.errors import CfsError, Refused
 from cfs.fs.console import launcher
+from cfs.fs.display.escaping import quoted
 from cfs.fs.gateway.fuse import user_table
 from cfs.fs.gateway.fuse.attachment import detach
+from cfs.fs.gateway.fuse.loss_queries import saved_in
 from cfs.fs.gateway.fuse.mount_table import mount_at
+from cfs.fs.gateway.unstored_query import give_up, query_unstored
+from cfs.fs.gateway.upload_meter import Progress
 from cfs.fs.node import processes
 from cfs.fs.node.configuration import FILE_NAME
 from cfs.fs.node.daemons import is_foreign
 from cfs.fs.node.discovery import STATE
 
 CLIENT_S = 60.0
+"""How long a client may take to exit without storing anything."""
 NODE_S = 15.0
+_T = TypeVar("_T")
 
 
 def down(
@@ -35,39 +55,81 @@ def down(
     The data is kept, and `cfs up` starts the cluster again. The command fails if a mount could not
     store all its dirty data.
     """
+    if not any(state.glob(f"*/{FILE_NAME}")):
+        if any(p.is_dir() and not os.access(p, os.R_OK | os.X_OK) for p in state.glob("*")):
+            raise Refused(f"{state} holds a cluster of another user: use sudo")
+        typer.echo(f"! {state} holds no cluster: give --state the same path as cfs up", err=True)
+        stop_cluster(state, as_json=as_json)
+        return
+    with up_state.locked(state):
+        stop_cluster(state, as_json=as_json)
+
+
+def stop_cluster(state: Path, *, as_json: bool) -> None:
+    """Stop the processes of a state directory. Raises CfsError if a mount has lost data."""
     names = sorted(p.parent.name for p in state.glob(f"*/{FILE_NAME}"))
-    closed = [p for p in state.glob("*") if p.is_dir() and not os.access(p, os.R_OK | os.X_OK)]
-    if not names and closed:
-        raise Refused(f"{state} holds a cluster of another user: use sudo")
     names = [name for name in names if not up_state.original_of(state, name)]
     if not up_state.original_of(state, up_state.CONSOLE):
         launcher.stop(state / "admin")
-    clients = [n for n in names if n.startswith(("client", "gateway"))]
-    nodes = [n for n in names if n not in clients]
-    for name in clients:
-        if (point := _mountpoint(state / name)) is not None:
-            await_revival(point)
+    clients = [state / name for name in names if name.startswith(("client", "gateway"))]
+    mounted = [client for client in clients if _mountpoint(client) is not None]
+    for point in filter(None, map(_mountpoint, mounted)):
+        await_revival(point)
     # List them first: an idle mount daemon exits when it is detached, and must be reported too.
-    stopped = [name for name in clients if processes.running(state / name) is not None]
-    for name in stopped:
-        _detach(state / name)
-    _stop_all(state, clients, CLIENT_S)
-    for name in clients:
-        _clear(state / name)
-    failures = [f"{name}: {why}" for name in stopped if (why := processes.failure(state / name))]
+    running = [client for client in clients if processes.running(client) is not None]
+    for client in running:
+        _detach(client)
+    discarded = dict(zip(clients, _in_parallel(_stop_client, clients), strict=True))
+    for client in clients:
+        _clear(client)
+    failures = [
+        _describe_failure(client, why)
+        for client in sorted({*mounted, *running})
+        if (why := discarded[client] or processes.failure(client))
+    ]
+    stopped = [client.name for client in running]
     for prefix in ("storage", "meta"):
-        stopped += _stop_all(state, [n for n in nodes if n.startswith(prefix)], NODE_S)
+        nodes = [state / name for name in names if name.startswith(prefix)]
+        ran = _in_parallel(partial(processes.stop, timeout_s=NODE_S), nodes)
+        stopped += [node.name for node in compress(nodes, ran)]
     message = f"stopped {', '.join(stopped)}" if stopped else "nothing was running"
     report("stopped", message, as_json=as_json, names=stopped)
+    for point in filter(None, (_mountpoint(state / name) for name in names)):
+        advice = f"run cfs up, and then 'cfs umount {quoted(point)}'"
+        typer.echo(f"! {point} is still mounted, and waits for the cluster: {advice}", err=True)
     if failures:
         raise CfsError(f"some data written to the mount may not be stored: {'; '.join(failures)}")
 
 
-def _stop_all(state: Path, names: list[str], timeout_s: float) -> list[str]:
-    """Stop the named processes in parallel, and return the names of those that were running."""
-    with ThreadPoolExecutor(max(1, len(names))) as pool:
-        ran = pool.map(lambda name: processes.stop(state / name, timeout_s=timeout_s), names)
-        return [name for name, was_running in zip(names, ran, strict=True) if was_running]
+def _in_parallel(stop: Callable[[Path], _T], directories: list[Path]) -> list[_T]:
+    with ThreadPoolExecutor(max(1, len(directories))) as pool:
+        return list(pool.map(stop, directories))
+
+
+def _stop_client(client: Path) -> str:
+    """Stop a client, which may take as long as it makes progress; describe any discarded data."""
+    if (pid := processes.running(client)) is None:
+        return ""
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGTERM)
+    deadline, progress, most = time.monotonic() + CLIENT_S, Progress(), 0
+    while not processes.has_exited(client, pid, PROGRESS_POLL_S):
+        unstored, now = query_unstored(client), time.monotonic()
+        if unstored is not None and unstored.size > most:  # the kernel passes on its dirty pages
+            deadline, progress, most = now + CLIENT_S, Progress(), unstored.size
+        if unstored is not None and progress.advances(unstored, now):
+            deadline = now + CLIENT_S
+        if now > deadline:
+            lost = give_up(client)
+            processes.stop(client, timeout_s=FORCED_S)
+            point = last_mountpoint(client) or Path()
+            return f"discarded {describe_unstored(lost, point)}" if lost else ""
+    return ""
+
+
+def _describe_failure(client: Path, why: str) -> str:
+    saved = saved_in(client)
+    return f"{client.name}: {why}" + (f" ({saved} holds archives of lost files)" if saved else "")
 
 
 def _detach(client: Path) -> None:

@@ -22,7 +22,7 @@ import typer
 
 from cfs.cli import embedded_s3, reinstall, up_disks, up_foreground, up_gateway, up_key, up_state
 from cfs.cli.commands import cluster, members, mount
-from cfs.cli.commands.down import down
+from cfs.cli.commands.down import stop_cluster
 from cfs.cli.commands.status import fetch, show
 from cfs.cli.commands.umount import is_gone
 from cfs.cli.location import UpState
@@ -206,7 +206,7 @@ def up(
         turn.close()  # --foreground keeps running
 
     if foreground:
-        up_foreground.run(state, start, lambda: down(state, as_json))
+        up_foreground.run(state, start, lambda: stop_cluster(state, as_json=as_json))
     else:
         start()
 

@@ -213,7 +213,7 @@ def stop(directory: Path, *, timeout_s: float) -> bool:
             os.kill(pid, number)
         except ProcessLookupError:
             return True
-        if _has_exited(directory, pid, wait_s):
+        if has_exited(directory, pid, wait_s):
             return True
     raise ProcessError(f"process {pid} on {directory} does not exit; see 'ps {pid}'")
 
@@ -230,10 +230,10 @@ def wait_for_ending(state: Path) -> None:
             claimed, *notes = file.read_text().splitlines()
             pid = int(claimed.partition(" ")[0])
             if notes or lingers(pid) or signals.is_ending(pid):
-                _has_exited(file.parent, pid, _STOPPING_S if notes else _KILLED_S)
+                has_exited(file.parent, pid, _STOPPING_S if notes else _KILLED_S)
 
 
-def _has_exited(directory: Path, pid: int, wait_s: float) -> bool:
+def has_exited(directory: Path, pid: int, wait_s: float) -> bool:
     """Wait up to `wait_s` for a directory's process to exit, and return whether it has."""
     deadline = time.monotonic() + wait_s
     while time.monotonic() < deadline:

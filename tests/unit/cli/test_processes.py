@@ -104,7 +104,7 @@ def test_a_process_with_another_pending_signal_is_not_awaited(tmp_path, sleeper,
     sleeper.send_signal(signal.SIGSTOP)
     os.waitid(os.P_PID, sleeper.pid, os.WSTOPPED)
     sleeper.send_signal(signal.SIGUSR1)
-    monkeypatch.setattr(processes, "_has_exited", lambda *_: pytest.fail("it is awaited"))
+    monkeypatch.setattr(processes, "has_exited", lambda *_: pytest.fail("it is awaited"))
     processes.wait_for_ending(tmp_path)
     assert processes.running(node) == sleeper.pid
 
