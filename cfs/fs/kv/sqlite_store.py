@@ -43,6 +43,7 @@ BATCH_PAIRS = 256
 _BATCH_PAIRS_FIRST = 4
 _CRC_BYTES = 4
 _DAMAGE = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
+_UNREADABLE = (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_CORRUPTFS)
 _GET = "SELECT value FROM pairs WHERE key = ?"
 _SCAN = "SELECT key, value FROM pairs WHERE key >= ? AND key < ? ORDER BY key {} LIMIT ?"
 _GET_MANY = "SELECT key, value FROM pairs WHERE key IN ({})"
@@ -232,7 +233,7 @@ class SqliteStore:
             return NoSpace(f"{self._file}: no free space on the disk")
         # SQLite also refuses to write a file whose header has a damaged version number.
         is_refused = self._hints and extended == sqlite3.SQLITE_READONLY
-        if code in _DAMAGE or (is_refused and self._is_writable()):
+        if code in _DAMAGE or extended in _UNREADABLE or (is_refused and self._is_writable()):
             return Corrupt(f"{self._file} is damaged ({error}): rebuild it")
         return OSError(errno.EIO, str(error), str(self._file))
 

@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from cfs.core.errors import NoSpace, Unavailable
+from cfs.core.errors import Corrupt, NoSpace, Unavailable
 from cfs.fs.kv.sqlite_store import SqliteStore
 
 
@@ -56,6 +56,13 @@ def test_only_a_full_disk_excuses_a_log_that_cannot_be_merged(tmp_path, failures
     SqliteStore(tmp_path / "db").close()
     failures["PRAGMA wal_checkpoint"] = sqlite3.SQLITE_IOERR
     with pytest.raises(OSError, match="injected"):
+        SqliteStore(tmp_path / "db")
+
+
+@pytest.mark.parametrize("code", [sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_CORRUPTFS])
+def test_a_bad_sector_at_the_opening_is_damage(tmp_path, failures, code):
+    failures["PRAGMA journal_mode"] = code
+    with pytest.raises(Corrupt, match="rebuild it"):
         SqliteStore(tmp_path / "db")
 
 
