@@ -87,6 +87,8 @@ class GetFragment(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     Such reads from other nodes are served in disk order.
     """
+    sound: bool = False
+    """Raise NotFound if the disk has failed, or if any block is known to be damaged."""
 
 
 class FragmentInfo(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

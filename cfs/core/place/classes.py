@@ -18,6 +18,7 @@ from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role, Sto
 from cfs.core.api.store import DiskStat
 from cfs.core.errors import Malformed
 from cfs.core.ids import class_of_segment
+from cfs.core.meta.chunk_search import MISSING
 from cfs.core.place.group import placement_group_of
 
 DEFAULT = "default"
@@ -105,6 +106,11 @@ def descent(cluster: Cluster, name: str) -> list[StorageClass]:
 def of_segment(cluster: Cluster, segment: bytes) -> StorageClass:
     """Return the storage class that holds a data segment."""
     return by_number(cluster, class_of_segment(segment))
+
+
+def name_for_copies(cluster: Cluster, segment: bytes) -> str:
+    """Return the class in which a lost segment's chunks are stored again."""
+    return "" if segment.startswith(MISSING) else of_segment(cluster, segment).name
 
 
 def numbers(cluster: Cluster) -> list[int]:

@@ -63,11 +63,21 @@ class FragmentClient:
         return payload
 
     async def head(
-        self, node: int, segment: bytes, index: int, length: int, *, timeout_s: float
+        self,
+        node: int,
+        segment: bytes,
+        index: int,
+        length: int,
+        *,
+        timeout_s: float,
+        sound: bool = False,
     ) -> tuple[FragmentInfo, Buffer]:
-        """Return a fragment's header information and its first `length` bytes."""
+        """Return a fragment's header information and its first `length` bytes.
+
+        With `sound`, a fragment with known damage or on a failed disk counts as absent.
+        """
         request = GetFragment(
-            segment=segment, index=index, length=length, background=self._background
+            segment=segment, index=index, length=length, background=self._background, sound=sound
         )
         info, payload = await self._pool.call(node, STORE_GET, request, timeout_s=timeout_s)
         assert isinstance(info, FragmentInfo)

@@ -36,6 +36,7 @@ from cfs.core.errors import (
     Unavailable,
 )
 from cfs.core.place import stacking
+from cfs.core.segment.record import BLOCK_BYTES
 from cfs.fs.data.fragment_client import Buffer, FragmentClient
 from cfs.fs.data.missing import MissingReporter
 from cfs.fs.data.nodes import Nodes
@@ -180,9 +181,21 @@ class Fragments:
                 yield lambda without=excluded: _assemble(pieces, columns, without, profile)  # type: ignore[misc]
 
     async def _piece(self, segment: Segment, index: int, offset: int, length: int) -> Buffer:
+        """Read a range of one fragment, and block by block if too few have all of it intact."""
         self.counters.reads += 1
         self.counters.bytes_read += length
-        span = _Range(segment, offset, length)
+        try:
+            return await self._range(_Range(segment, offset, length), index)
+        except Corrupt:
+            end = offset + length
+            cuts = range(offset - offset % BLOCK_BYTES + BLOCK_BYTES, end, BLOCK_BYTES)
+            if not cuts:
+                raise
+        blocks = (_Range(segment, a, b - a) for a, b in itertools.pairwise((offset, *cuts, end)))
+        return b"".join([await self._range(block, index) for block in blocks])
+
+    async def _range(self, span: _Range, index: int) -> Buffer:
+        segment = span.segment
         if segment.profile.data == 1:
             return await self._copy(span)
         members = self._nodes.members(segment.segment_id)

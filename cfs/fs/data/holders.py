@@ -2,7 +2,8 @@
 
 A new segment avoids failed nodes and disks, and survives `m` further failures. A duplicate must be
 as safe. The map shows neither a missing disk nor a node that has only just failed, so each holder
-is asked for one byte. No answer is a miss, which only costs space.
+is asked for one byte. It refuses if it knows of any damage, or its disk has failed. No answer is a
+miss too, which only costs space.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ class Holders:
         if not self._nodes.live(node) or trio.current_time() < self._silent_until.get(node, 0):
             return False
         try:
-            await self._client.head(node, segment, index, 1, timeout_s=TIMEOUT_S)
+            await self._client.head(node, segment, index, 1, timeout_s=TIMEOUT_S, sound=True)
         except DeadlineExceeded:
             self._silent_until[node] = trio.current_time() + SILENT_S
             return False

@@ -34,6 +34,7 @@ from cfs.core.errors import Refused
 from cfs.core.ids import ChunkId
 from cfs.core.kv import prefix_end
 from cfs.core.meta import keys
+from cfs.core.place import classes
 from cfs.fs.backup import manifest, packs
 from cfs.fs.backup.contents import Contents
 from cfs.fs.backup.store import Damaged, Store
@@ -161,7 +162,8 @@ class ChunkRepair:
                 session=lambda: session.session,
                 refresh=process.view.refresh,
             )
-        return tuple(await self._uploader.pack(chunks, accept=lambda _indexed: False))
+        name = classes.name_for_copies(self._process.view.map, lost.segment)
+        return tuple(await self._uploader.pack(chunks, accept=lambda _: False, storage_class=name))
 
     async def _call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         leader = self._process.leader

@@ -32,6 +32,7 @@ import errno
 import functools
 import itertools
 import threading
+from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -89,6 +90,8 @@ It is the size of one largest fragment.
 """
 CONVERTED_MAX = 1000
 """The entries of the index that one step of its conversion handles, while writes may wait."""
+DAMAGED_MAX = 1024
+"""How many damaged records a disk remembers, so that no write is deduplicated against them."""
 DRIVES_EVERY = 20
 """The measurements after which a disk's drives are detected again, since a volume can move."""
 FILES_EVERY = 4
@@ -134,6 +137,7 @@ class Disk:
         self.disk_id = disk_id
         self.warnings: dict[str, str] = {}
         self._rebuilt_ms = 0
+        self._damaged_at: deque[tuple[int, int]] = deque(maxlen=DAMAGED_MAX)
         self.fenced = False
         self.has_lost_index = False
         """Whether the disk has failed, and lists none of its fragments."""
@@ -234,6 +238,7 @@ class Disk:
             if len(data) == size and blocks_match(entry.block_crcs, first, data):
                 return entry, cut_range(data, offset - at, length)
         self._index.count_corrupt()
+        self._note_verdict(entry, is_damaged=True)
         raise Corrupt(f"fragment {segment.hex()}.{index} on {self.name}: {reason}")
 
     def damage_of(self, segment: bytes, index: int) -> tuple[FragmentEntry | None, str]:
@@ -241,7 +246,24 @@ class Disk:
 
         The description is empty if the fragment is intact. Raises IndexDamaged.
         """
-        return damage_of(self._readable(), self._log, self.disk_id, segment, index)
+        entry, damage = damage_of(self._readable(), self._log, self.disk_id, segment, index)
+        if entry is not None:
+            self._note_verdict(entry, is_damaged=bool(damage))
+        return entry, damage
+
+    def vouches_for(self, entry: FragmentEntry) -> bool:
+        """Return whether the disk works, and has not found a fragment damaged since its opening."""
+        return not (
+            self.fenced
+            or isinstance(self.measured, OSError)
+            or (entry.log_file, entry.offset) in self._damaged_at
+        )
+
+    def _note_verdict(self, entry: FragmentEntry, *, is_damaged: bool) -> None:
+        with contextlib.suppress(ValueError):
+            self._damaged_at.remove((entry.log_file, entry.offset))
+        if is_damaged:
+            self._damaged_at.append((entry.log_file, entry.offset))
 
     def suspects_in(self, run: Sequence[Row]) -> list[Row]:
         """Verify neighbouring fragments with one read; return those that may be damaged."""

@@ -440,6 +440,8 @@ class StorageService:
     def _get_at(self, context: Context | None, request: GetFragment, located: Located) -> Any:
         committer, index, entry = located
         entry.require_local()
+        if request.sound and not committer.disk.vouches_for(entry):
+            raise NotFound(f"fragment {request.segment.hex()}.{index} needs a repair")
         if is_client(context) and not request.background:
             self.note_read(request.segment)
         offset, length = request.offset, request.length

@@ -100,7 +100,7 @@ def test_a_path_without_a_cluster_and_a_remaining_mount_are_named(tmp_path, monk
     assert "second is still mounted" in capsys.readouterr().err
 
 
-def test_a_start_that_is_under_way_comes_first(tmp_path, monkeypatch):
+def test_a_start_in_progress_comes_first(tmp_path, monkeypatch):
     client_in(tmp_path)
     monkeypatch.setattr(up_state, "TURN_S", 0.2)
     with up_state.locked(tmp_path), pytest.raises(CfsError, match="another cfs up"):

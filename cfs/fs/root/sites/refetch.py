@@ -7,7 +7,7 @@ times and their snapshots do not change. Every step can be repeated.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -16,7 +16,6 @@ from cfs.core.api.cluster import Profile
 from cfs.core.api.methods import SITE_COPIES, SITE_STATE
 from cfs.core.api.scrub import Chunk, Finding
 from cfs.core.api.site import GetSite
-from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import CfsError, Corrupt, NotFound, Refused
 from cfs.core.ids import ChunkId
@@ -26,7 +25,7 @@ from cfs.fs.data.fragments import Segment
 from cfs.fs.data.segment_reader import Reader, SegmentReader
 from cfs.fs.root.runtime.runtime import Runtime
 from cfs.fs.root.sites.link import Connect, Link
-from cfs.fs.root.storage.segments.rescuer import Rescuer
+from cfs.fs.root.storage.segments.rescuer import Rescuer, without
 from cfs.net.handlers import Context, Handler
 from cfs.net.idle_timeout import while_responsive
 from cfs.net.tasks import run_until_error
@@ -60,7 +59,7 @@ class Refetcher:
         """Fetch the chunks of a segment that was never received; return how many remain missing."""
         chunks = await self._fetch(link, remote, shard, row.segment, row.chunks, everywhere=False)
         await self._rescuer.replace(shard, row.segment, chunks)
-        return len(_without(row.chunks, chunks))
+        return len(without(row.chunks, chunks))
 
     async def _users(self, _context: Context, request: api.FindUsers, _payload: Any) -> api.Users:
         self._replica.require()
@@ -83,7 +82,7 @@ class Refetcher:
         async def check(row: Reference) -> None:
             if row.segment in sound and await self._responds(row):
                 return
-            if chunks := _without(row.chunks, await self._rescuer.readable(row)):
+            if chunks := without(row.chunks, await self._rescuer.readable(row)):
                 ranges = await self._locator.users([row.segment], [shard])
                 lost[row.segment] = api.LostSegment(
                     shard=shard, segment=row.segment, chunks=chunks, ranges=ranges
@@ -103,15 +102,16 @@ class Refetcher:
         if row is None:  # its files have changed meanwhile
             return api.Replaced(chunks=0, left=0)
         intact = await self._rescuer.readable(row)
-        lost = _without(row.chunks, intact)
+        lost = without(row.chunks, intact)
         wanted = {chunk.chunk_id for chunk in lost}
         offered = [ref for ref in request.refs if ref.chunk_id in wanted]
         verified = {c.chunk_id for c in await self._local.read_copies(offered)}
         refs = [ref for ref in offered if ref.chunk_id in verified]
-        left = _without(lost, refs)
+        refs += await self._rescuer.other_copies(segment, without(lost, refs))
+        left = without(lost, refs)
         if request.from_site and left:
             fetched = await self._from_site(shard, segment, left)
-            intact, left = intact + fetched, _without(left, fetched)
+            intact, left = intact + fetched, without(left, fetched)
         if len(left) < len(lost):
             await self._rescuer.replace(shard, segment, intact, refs)
         users = await self._locator.users([segment])
@@ -147,7 +147,7 @@ class Refetcher:
                 raise Refused(f"{peer.name} runs an older release: upgrade its metadata nodes")
             remote = SegmentReader(link.fragments)
             chunks = await self._fetch(link, remote, shard, segment, lost, everywhere=False)
-            if left := _without(lost, chunks):
+            if left := without(lost, chunks):
                 chunks += await self._fetch(link, remote, shard, segment, left, everywhere=True)
             return chunks
 
@@ -195,10 +195,3 @@ def encrypted(chunk: api.InlineChunk) -> EncryptedChunk:
 
 def _segment(row: Reference) -> Segment:
     return Segment(row.segment, Profile(row.data, row.parity), row.segment_length)
-
-
-def _without(
-    chunks: Iterable[Chunk], found: Iterable[EncryptedChunk | ChunkRef]
-) -> tuple[Chunk, ...]:
-    have = {(bytes(copy.chunk_id), copy.key_version, copy.raw) for copy in found}
-    return tuple(c for c in chunks if (c.chunk_id, c.key_version, c.raw) not in have)

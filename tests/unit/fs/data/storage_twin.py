@@ -33,6 +33,7 @@ from cfs.core.errors import (
     StaleEpoch,
     Unavailable,
 )
+from cfs.core.segment.record import BLOCK_BYTES
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.data.uploader import Uploader
 from cfs.net import native
@@ -60,6 +61,7 @@ class StorageNode:
         self.down = self.full = self.hung = self.stale = False
         self.delay_s = 0.0
         self.damaged: set[tuple[bytes, int]] = set()
+        self.bad_blocks: dict[tuple[bytes, int], Any] = {}
         self.fail_after: int | None = None
 
     def put(self, request: PutFragment, payload: bytes) -> Empty:
@@ -92,6 +94,10 @@ class StorageNode:
             raise Corrupt("checksum")
         header, data = self.fragments[name]
         end = request.offset + request.length if request.length else len(data)
+        blocks = range(request.offset // BLOCK_BYTES, -(-end // BLOCK_BYTES))
+        bad = self.bad_blocks.get(name, ())
+        if any(request.sound or block in blocks for block in bad):
+            raise Corrupt("checksum")
         info = FragmentInfo(
             segment=header.segment,
             index=index,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import random
 from collections.abc import Sequence
@@ -15,7 +16,7 @@ from cfs.core.api.cluster import NodeState, Profile
 from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.data import chunking
 from cfs.core.data.pipeline import ChunkCipher
-from cfs.core.errors import NoSpace
+from cfs.core.errors import Corrupt, NoSpace
 from cfs.core.segment import container
 from cfs.fs.data import holders
 from cfs.fs.data.dedupe import RECENT_S, TIMEOUT_S
@@ -228,7 +229,7 @@ def test_a_spare_node_keeps_segments_coded_while_one_is_down() -> None:
 
 
 @pytest.mark.parametrize("size", [20_000, 300_000])
-@pytest.mark.parametrize("fault", ["down", "hung", "emptied"])
+@pytest.mark.parametrize("fault", ["down", "hung", "emptied", "damaged"])
 @pytest.mark.parametrize("node", range(1, 6))
 def test_a_duplicate_is_used_only_if_its_segment_has_all_fragments(node, fault, size) -> None:
     cluster = Cluster(5, Profile(2, 1))
@@ -240,6 +241,8 @@ def test_a_duplicate_is_used_only_if_its_segment_has_all_fragments(node, fault, 
         is_holder = node in cluster.holders(segment)
         if fault == "emptied":
             cluster.nodes[node].fragments.clear()
+        elif fault == "damaged":
+            cluster.nodes[node].bad_blocks = dict.fromkeys(cluster.nodes[node].fragments, (1,))
         else:
             setattr(cluster.nodes[node], fault, True)
         ids = [extent.chunk_id for extent in old]
@@ -250,6 +253,21 @@ def test_a_duplicate_is_used_only_if_its_segment_has_all_fragments(node, fault, 
         reused = {extent.chunk_id for extent in new if extent.segment == segment}
         assert reused == (set() if is_holder else indexed.keys())
         await _survives_any_losses(cluster, new, data)
+
+    run(main)
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_read_combines_the_good_blocks_of_damaged_fragments(is_lost) -> None:
+    cluster, data = Cluster(3, Profile(2, 1)), noise(900_000)
+
+    async def main() -> None:
+        [extents] = await cluster.uploader().write([Run(0, data)])
+        for node in cluster.nodes.values():
+            for segment, index in node.fragments:
+                node.bad_blocks[segment, index] = [*range(index, 9, 3), *[4] * is_lost]
+        with pytest.raises(Corrupt) if is_lost else contextlib.nullcontext():
+            await _read_back(cluster, extents, 0, data)
 
     run(main)
 

@@ -12,7 +12,7 @@ import pytest
 
 from cfs.core.errors import Corrupt, NoSpace, NotFound, Refused, Unavailable
 from cfs.fs.store.buffered import IndexDamaged
-from cfs.fs.store.engine import DRIVES_EVERY, FILES_EVERY, Disk
+from cfs.fs.store.engine import DAMAGED_MAX, DRIVES_EVERY, FILES_EVERY, Disk
 from cfs.fs.store.fragment_log import FragmentLog
 from cfs.fs.store.recovery import UNREADABLE_MAX
 
@@ -340,6 +340,21 @@ def test_a_disk_with_too_many_bad_sectors_is_left_as_it_is(excess):
             rig.open().close()
     rig.crash()
     assert read(rig.open(), 1) == payload
+
+
+def test_a_disk_remembers_its_latest_damage_until_a_check_disproves_it():
+    rig = Rig()
+    disk = rig.open()
+    numbers = range(DAMAGED_MAX + 1)
+    store(disk, *(make_put(number, b"x") for number in numbers))
+    entries = [disk.find(segment_of(number), 0)[1] for number in numbers]
+    for number, entry in enumerate(entries):
+        rig.directory.flip("00000001.volume", entry.payload_at)
+        assert disk.damage_of(segment_of(number), 0)[1]
+    assert [n for n in numbers if disk.vouches_for(entries[n])] == [0]
+    rig.directory.flip("00000001.volume", entries[5].payload_at)
+    assert not disk.damage_of(segment_of(5), 0)[1]
+    assert disk.vouches_for(entries[5])
 
 
 def test_an_interrupted_repair_leaves_the_good_blocks():

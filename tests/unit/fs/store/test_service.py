@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import random
@@ -132,6 +133,33 @@ def ref(chunk: int, segment: int) -> ChunkRef:
         raw=8,
         key_version=1,
     )
+
+
+def test_a_fragment_with_known_damage_or_on_a_failed_disk_is_not_sound():
+    rig, payload = Rig(), bytes(100_000)
+    service = World().service(memory_place(rig))
+
+    async def body(call):
+        async def is_sound(number):
+            request = {"segment": segment_of(number), "index": 0, "length": 1}
+            await call("get", GetFragment(**request))
+            with contextlib.suppress(NotFound):
+                return bool(await call("get", GetFragment(**request, sound=True)))
+            return False
+
+        for number in (1, 2):
+            await call("put", fragment(number), payload)
+        rig.directory.flip("00000001.volume", 70_000)
+        assert await is_sound(1)
+        with pytest.raises(Corrupt):
+            await call("get", GetFragment(segment=segment_of(1), index=0))
+        assert [await is_sound(1), await is_sound(2)] == [False, True]
+        await call("put", fragment(1, repair=True), payload)
+        assert await is_sound(1)
+        service.committers()[0].disk.fenced = True
+        assert not await is_sound(2)
+
+    serve(service, body)
 
 
 def test_put_get_list_delete_over_three_disks():

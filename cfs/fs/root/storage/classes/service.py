@@ -32,6 +32,7 @@ from cfs.core.root.rates import Rate, default_rate
 from cfs.core.root.records import JobState
 from cfs.core.root.settings import read_settings
 from cfs.fs.root.cluster.health.detector import Detector, used_of
+from cfs.fs.root.cluster.health.shortfalls import read_shortfalls
 from cfs.fs.root.runtime.feature import Duty, Feature, Scope
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.jobs.pace import ClusterPace
@@ -342,11 +343,17 @@ class StorageClasses:
             if await self._is_empty(name):
                 break
             if not outcome.waiting:
-                context.message = "waiting for the collector"
+                context.message = self._describe_wait(name)
             await self._wait()
         await replica.propose(commands.DropClass(name=name))
         context.total = context.done
         return {"bytes": context.done}
+
+    def _describe_wait(self, name: str) -> str:
+        known, cluster = read_shortfalls(self._replica.state), self._replica.cluster()
+        if any(classes.of_segment(cluster, s).name == name for s in known.lost | known.accepted):
+            return "restore or delete its damaged files: see cfs admin findings --all --files"
+        return "waiting for the collector"
 
     async def _is_empty(self, name: str) -> bool:
         """Return whether a class's groups hold nothing; hand their garbage to the collector."""

@@ -129,7 +129,7 @@ class Locator:
             after = rows[-1].segment
 
     async def sound(self, segments: Iterable[bytes]) -> set[bytes]:
-        """Return the segments that have a stub or enough fragments, and no open finding of loss.
+        """Return the segments that have a stub or enough fragments, and no finding of loss.
 
         Nothing is read, so this costs no request to the tier's bucket.
         """
@@ -157,11 +157,12 @@ class Locator:
         return {segment for segment, indexes in held.items() if len(indexes) >= needed[segment]}
 
     def damaged(self) -> set[bytes]:
-        """Return the segments that a scrub or the tier has reported as lost."""
+        """Return the segments that a scrub or the tier has reported as lost, even if accepted."""
+        standing = (findings.FindingState.OPEN, findings.FindingState.ACCEPTED)
         return {
             finding.segment
             for finding in findings.read_findings(self._replica.state)
-            if finding.kind == "stripe" and finding.state == findings.FindingState.OPEN
+            if finding.kind == "stripe" and finding.state in standing
         }
 
     async def _ask(self, shard: int, query: queries.Query, answer: type[_T]) -> _T:
