@@ -106,7 +106,7 @@ def test_a_drain_copies_the_readable_files_of_a_tenant_s_lost_segment(cluster, t
         assert 0 < len(unreadable_at(mount, files)) < 10  # a block has parts of 6 or 7 files
     admin(cluster, "findings", "--accept-loss")
     [job] = [j for j in json.loads(admin(cluster, "jobs", "--json")) if j["kind"] == "drain"]
-    cfs("admin", "job", "attach", job["job_id"], "--dir", cluster.state / "admin")
+    cfs("admin", "job", "attach", job["id"], "--dir", cluster.state / "admin")
 
 
 @pytest.mark.parametrize("block", [0, 1])  # the first has the table of chunks
