@@ -55,6 +55,7 @@ Parts of `cfs up`
     embedded_s3     the S3 gateway inside the mount daemon
     up_metrics      the Prometheus configuration
     up_gateway      the gateway for NFS, SMB and a chosen S3 address
+    up_plan         the nodes to run
     up_disks        the data disks
     up_state        the lock on the state directory, and which processes belong to it
     up_key          the S3 access key

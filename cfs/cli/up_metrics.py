@@ -4,6 +4,8 @@ STATE/prometheus.yml           its configuration
 STATE/prometheus-targets.json  the addresses, kept from one start to the next
 STATE/prometheus-rules.yml     the alert rules
 
+If the user has a file with one of these names, all three are in STATE/cfs-metrics.
+
 The addresses go to the processes as an option: nothing is written into `cfs.toml`, which an older
 version may have to read again.
 """
@@ -11,11 +13,12 @@ version may have to read again.
 from __future__ import annotations
 
 import json
+import os
 import socket
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
-from cfs.fs.disk.whole import write_whole
+from cfs.fs.disk.whole import make_directory, write_whole
 from cfs.fs.display.escaping import quoted
 from cfs.fs.metrics import alerts
 from cfs.fs.node.process import configuration_of
@@ -25,7 +28,10 @@ HOST = "127.0.0.1"
 CONFIGURATION = "prometheus.yml"
 TARGETS = "prometheus-targets.json"
 RULES = "prometheus-rules.yml"
+SPARE_DIRECTORY = "cfs-metrics"
 ANSWER_S = 1.0
+_RULES_START = b"# Alert rules for Prometheus, "
+"""The rules differ between releases, so only their first words identify them."""
 _TEXT = f"""\
 global: {{scrape_interval: 5s, evaluation_interval: 5s}}
 rule_files: [{RULES}]
@@ -41,10 +47,9 @@ class Addresses:
     def __init__(self, state: Path, free_port: Callable[[Collection[int]], int]) -> None:
         self._state = state
         self._free_port = free_port
-        self._chosen: dict[str, str] = {}
-        if (state / TARGETS).exists():
-            for target in json.loads((state / TARGETS).read_text()):
-                self._chosen[target["labels"]["instance"]] = target["targets"][0]
+        spare = state / SPARE_DIRECTORY
+        self._directory = spare if (spare / TARGETS).exists() or _has_foreign_file(state) else state
+        self._chosen = _saved(spare) or _saved(state)
 
     def choose(self, names: Iterable[str]) -> dict[str, str]:
         """Assign each process its configured address, its previous one, or a free port."""
@@ -62,27 +67,52 @@ class Addresses:
 
     def write(self) -> list[str]:
         """Write the Prometheus files, and return usage hints to print."""
-        targets = [
-            {"targets": [address], "labels": {"instance": name}}
-            for name, address in sorted(self._chosen.items())
-        ]
         files = {
-            TARGETS: json.dumps(targets, indent=1) + "\n",
+            TARGETS: _targets(self._chosen),
             RULES: alerts.text(),
             CONFIGURATION: _TEXT,
         }
+        make_directory(self._directory, mode=0o755)
         for name, text in files.items():
-            write_whole(self._state / name, text.encode(), mode=0o644)
+            write_whole(self._directory / name, text.encode(), mode=0o644)
         silent = [
             name for name, address in sorted(self._chosen.items()) if not _is_listening(address)
         ]
-        lines = [f"watch: prometheus --config.file={quoted(self._state / CONFIGURATION)}"]
+        lines = [f"watch: prometheus --config.file={quoted(self._directory / CONFIGURATION)}"]
         if silent:
             lines.append(
                 f"! {', '.join(silent)} already ran without metrics: run cfs down, then "
                 "cfs up --metrics"
             )
         return lines
+
+
+def _saved(directory: Path) -> dict[str, str]:
+    """Return the addresses in a directory's list of targets; none unless `cfs up` wrote it."""
+    try:
+        text = (directory / TARGETS).read_text()
+        saved = {each["labels"]["instance"]: each["targets"][0] for each in json.loads(text)}
+        return saved if text == _targets(saved) else {}
+    except (OSError, ValueError, LookupError, TypeError):
+        return {}
+
+
+def _targets(chosen: dict[str, str]) -> str:
+    targets = [
+        {"targets": [address], "labels": {"instance": name}}
+        for name, address in sorted(chosen.items())
+    ]
+    return json.dumps(targets, indent=1) + "\n"
+
+
+def _has_foreign_file(state: Path) -> bool:
+    """Return whether the user has written or edited one of the Prometheus files."""
+    if not _saved(state):  # `cfs up` writes the targets first
+        return any(os.path.lexists(state / name) for name in (TARGETS, RULES, CONFIGURATION))
+    configuration, rules = state / CONFIGURATION, state / RULES
+    if configuration.exists() and configuration.read_bytes() != _TEXT.encode():
+        return True
+    return rules.exists() and not rules.read_bytes().startswith(_RULES_START)
 
 
 def _is_listening(address: str) -> bool:

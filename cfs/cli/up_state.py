@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -30,6 +31,12 @@ CONSOLE = f"admin/{launcher.RUN_DIRECTORY}"
 TURN_S = 600.0
 """How long to wait for another `cfs up`, whose own waits add up to several minutes."""
 _POLL_S = 0.1
+_MEMBER = re.compile(r"(meta|storage)\d+|client|gateway")
+_MEMBER_FILES = (
+    *(FILE_NAME, processes.PID_FILE, "map", "moves", "resolved", "access"),
+    *("disks", "disks.json", "ports.json", "s3"),
+)
+"""Files that a member replaces in its directory, and whose names a user may have chosen too."""
 
 
 @contextmanager
@@ -101,6 +108,17 @@ def require_no_orphans(state: Path) -> None:
             f"processes still run whose directories in {state} were removed or moved: if the state "
             f"was moved, run cfs down with its new path; otherwise run '{'; '.join(steps)}'"
         )
+
+
+def require_no_clash(state: Path) -> None:
+    """Raise Refused if a member of a new cluster would overwrite a file of the user."""
+    for directory in sorted(path for path in state.iterdir() if _MEMBER.fullmatch(path.name)):
+        if any(os.path.lexists(directory / mark) for mark in ("identity", "genesis")):
+            continue
+        for file in filter(os.path.lexists, (directory / name for name in _MEMBER_FILES)):
+            raise Refused(
+                f"the new cluster would overwrite {file}: move it away, or choose another --state"
+            )
 
 
 def _try_lock(state: Path) -> int | None:

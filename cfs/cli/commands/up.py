@@ -20,7 +20,16 @@ from typing import TYPE_CHECKING, Annotated
 import trio
 import typer
 
-from cfs.cli import embedded_s3, reinstall, up_disks, up_foreground, up_gateway, up_key, up_state
+from cfs.cli import (
+    embedded_s3,
+    reinstall,
+    up_disks,
+    up_foreground,
+    up_gateway,
+    up_key,
+    up_plan,
+    up_state,
+)
 from cfs.cli.commands import cluster, members, mount
 from cfs.cli.commands.down import down
 from cfs.cli.commands.status import fetch, show
@@ -36,7 +45,6 @@ from cfs.core.api.root import Status
 from cfs.core.errors import CfsError, DeadlineExceeded, Refused
 from cfs.core.ids import ROOT_INO
 from cfs.fs.console import launcher
-from cfs.fs.disk.whole import write_whole
 from cfs.fs.display.escaping import quoted
 from cfs.fs.gateway.fuse.mount_table import KIND, mount_at, resolved
 from cfs.fs.membership.directory import NodeDirectory
@@ -53,9 +61,7 @@ if TYPE_CHECKING:
     from cfs.cli.up_metrics import Addresses
 
 HOST = "127.0.0.1"
-PLANNED_FILE = "planned"
-"""File that lists the nodes requested of `cfs up`, so that a rerun creates only missing ones."""
-UNOWNED_FILE = "unowned"
+UNOWNED_FILE = "meta1/unowned"
 """Exists until the root directory of a new cluster belongs to the user who created it."""
 READY_S = 60.0
 SETTLE_S = 5.0
@@ -178,6 +184,7 @@ def up(
     asked, mounted = requested if profile else None, None if no_mount else mountpoint.absolute()
     _check_outlets(context, state, None if no_mount else mountpoint, s3)
     if not exists:
+        up_state.require_no_clash(state)
         reinstall.require_unused(disks, state / "meta1")
         up_disks.check_profile(dealt, requested, level)
         _check_counts(metas, storages, requested, places)
@@ -186,10 +193,11 @@ def up(
     elif follow is not None and not is_restored:
         _check_followed(state, follow)
     _note_state(state, is_new_secondary=not exists and follow is not None)
-    wanted = _plan(state, *_counts(context, state, metas, storages, has_disks=bool(disks)))
+    wanted = up_plan.save(state, *_counts(context, state, metas, storages, has_disks=bool(disks)))
 
     def start() -> None:
-        present, addresses = _present(state, wanted), _addresses(state) if metrics else NoMetrics()
+        present = up_plan.present(state, wanted)
+        addresses = _addresses(state) if metrics else NoMetrics()
         since_ms, stopped = time.time_ns() // 1_000_000, list(_missing(state, present))
         running = _start_cluster(state, wanted, present, addresses, dealt, exists=exists)
         if follow is not None and is_restored:  # only the running node can rewrite its site link
@@ -240,7 +248,7 @@ def _counts(
     context: typer.Context, state: Path, metas: int, storages: int, *, has_disks: bool
 ) -> tuple[int, int]:
     """Return the requested numbers of nodes. The defaults apply only to a cluster's first plan."""
-    if (state / PLANNED_FILE).exists() or any(state.glob(f"storage*/{FILE_NAME}")):
+    if up_plan.exists(state):
         metas = _explicit_count(context, "metas", metas)
         storages = storages if has_disks else _explicit_count(context, "storages", storages)
     return metas, storages
@@ -547,33 +555,6 @@ def _is_given(context: typer.Context, parameter: str) -> bool:
 def _explicit_count(context: typer.Context, parameter: str, count: int) -> int:
     """Return a node count if it was given on the command line, and 0 if it is the default."""
     return count if _is_given(context, parameter) else 0
-
-
-def _plan(state: Path, metas: int, storages: int) -> list[tuple[str, str]]:
-    """Save and return the role and name of each node that `cfs up` should run.
-
-    A count of 0 keeps the nodes saved earlier for that role.
-    """
-    file = state / PLANNED_FILE
-    before = file.read_text().split() if file.exists() else []
-    wanted: list[tuple[str, str]] = []
-    for role, count in (("meta", metas), ("storage", storages)):
-        names = [f"{role}{i + 1}" for i in range(count)]
-        wanted += [(role, name) for name in names or before if name.startswith(role)]
-    if (names := [name for _, name in wanted]) != before:
-        write_whole(file, "".join(f"{name}\n" for name in names).encode(), mode=0o644)
-    return wanted
-
-
-def _present(state: Path, wanted: list[tuple[str, str]]) -> list[tuple[str, str]]:
-    """List the nodes that exist in a `cfs up` state directory, requested this time or not."""
-    existing = {p.parent.name for p in state.glob(f"*/{FILE_NAME}")}
-    names = [n for n in wanted if n[1] in existing]
-    for name in sorted(existing):
-        role = name.rstrip("0123456789")
-        if role in ("meta", "storage") and (role, name) not in names:
-            names.append((role, name))
-    return names
 
 
 def _create(

@@ -10,7 +10,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from cfs.cli import up_state
+from cfs.cli import up_metrics, up_plan, up_state
 from cfs.cli.commands import up
 from cfs.core.api.cluster import Profile
 from cfs.core.errors import Refused
@@ -136,11 +136,11 @@ def test_follow_is_checked_once_a_restored_node_has_rewritten_its_site_link(
 
 
 def test_a_run_without_counts_keeps_the_planned_nodes(tmp_path):
-    assert up._plan(tmp_path, 0, 0) == []
-    planned = up._plan(tmp_path, 1, 2)
+    assert up_plan.save(tmp_path, 0, 0) == []
+    planned = up_plan.save(tmp_path, 1, 2)
     assert planned == [("meta", "meta1"), ("storage", "storage1"), ("storage", "storage2")]
-    assert up._plan(tmp_path, 0, 0) == planned
-    assert up._plan(tmp_path, 0, 3) == [*planned, ("storage", "storage3")]
+    assert up_plan.save(tmp_path, 0, 0) == planned
+    assert up_plan.save(tmp_path, 0, 3) == [*planned, ("storage", "storage3")]
 
 
 SIGNALLED = """
@@ -195,13 +195,14 @@ def test_the_mount_of_another_cluster_is_refused(tmp_path, monkeypatch):
         up._check_mount(tmp_path / "state", tmp_path / "mnt")
 
 
-def invoke(state, monkeypatch):
+def invoke(state, monkeypatch, *words):
     """Run `cfs up` until it would start the nodes, and return the exception that has ended it."""
     monkeypatch.setattr(up, "remember", lambda _: None)
     monkeypatch.setattr(up, "_start_cluster", Mock(side_effect=ProcessError("starting")))
     app = typer.Typer()
     app.command()(up.up)
-    return CliRunner().invoke(app, ["--state", str(state), "--no-mount", "--groups", "4"]).exception
+    words = ["--state", state, "--no-mount", "--groups", 4, *words]
+    return CliRunner().invoke(app, list(map(str, words))).exception
 
 
 @pytest.mark.parametrize(
@@ -254,3 +255,51 @@ def test_another_program_at_the_saved_s3_address_is_not_taken_for_the_gateway(
         up.up_gateway.start(tmp_path, [], "", up.free_port, "")
     with pytest.raises(ProcessError, match="starting"):
         up.up_gateway.start(tmp_path, [], "", up.free_port, "")
+
+
+@pytest.mark.parametrize("text", ["my plans\n", ""])
+def test_the_files_of_the_user_in_the_state_directory_are_kept(tmp_path, monkeypatch, text):
+    (tmp_path / "client").mkdir()
+    files = [tmp_path / name for name in ("planned", "unowned", "client/notes.txt")]
+    for file in files:
+        file.write_text(text)
+    assert str(invoke(tmp_path, monkeypatch, "--meta", 1)) == "starting"
+    assert not (tmp_path / up.UNOWNED_FILE).exists() or os.geteuid()
+    assert len(up_plan.save(tmp_path, 0, 0)) == 4
+    assert [file.read_text() for file in files] == [text] * 3
+
+
+def test_a_file_that_a_new_member_would_replace_is_refused(tmp_path, monkeypatch):
+    (tmp_path / "client").mkdir()
+    (tmp_path / "client/map").write_text("mine")
+    assert "would overwrite" in str(invoke(tmp_path, monkeypatch))
+    assert [path.name for path in tmp_path.iterdir()] == ["client"]
+
+
+def write_metrics(state):
+    """Write the Prometheus files; return the configuration's path and a node's address."""
+    (state / "meta1").mkdir(exist_ok=True)
+    (state / "meta1/cfs.toml").touch()
+    addresses = up_metrics.Addresses(state, up.free_port)
+    chosen = addresses.choose(["meta1"])
+    return addresses.write()[0].partition("=")[2], chosen
+
+
+@pytest.mark.parametrize("is_edit", [False, True])
+@pytest.mark.parametrize("name", [up_metrics.CONFIGURATION, up_metrics.RULES, up_metrics.TARGETS])
+def test_the_prometheus_files_of_the_user_are_kept(tmp_path, name, is_edit):
+    if is_edit:
+        write_metrics(tmp_path)
+    (tmp_path / name).write_text("mine")
+    first = write_metrics(tmp_path)
+    assert first[0] == str(tmp_path / "cfs-metrics/prometheus.yml")
+    assert write_metrics(tmp_path) == first
+    assert (tmp_path / name).read_text() == "mine"
+
+
+def test_the_prometheus_files_of_an_earlier_release_are_renewed_in_place(tmp_path):
+    first, rules = write_metrics(tmp_path), tmp_path / up_metrics.RULES
+    current = rules.read_text()
+    rules.write_text(current.splitlines()[0])
+    assert write_metrics(tmp_path) == first
+    assert (first[0], rules.read_text()) == (str(tmp_path / "prometheus.yml"), current)

@@ -1,0 +1,65 @@
+"""The nodes that `cfs up` runs.
+
+STATE/planned   the requested nodes, one name a line, so that a rerun creates only missing ones
+
+If the user has a file of that name, the list is in STATE/cfs-planned.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+from cfs.fs.disk.whole import write_whole
+from cfs.fs.node.configuration import FILE_NAME
+
+FILE = "planned"
+SPARE_FILE = "cfs-planned"
+_NAMES = re.compile(rb"(\s*(meta|storage)\d+)+\s*")
+
+
+def exists(state: Path) -> bool:
+    """Return whether an earlier `cfs up` has chosen the nodes."""
+    return _file(state).exists() or any(state.glob(f"storage*/{FILE_NAME}"))
+
+
+def save(state: Path, metas: int, storages: int) -> list[tuple[str, str]]:
+    """Save and return the role and name of each node that `cfs up` should run.
+
+    A count of 0 keeps the nodes saved earlier for that role.
+    """
+    before = _read(state)
+    wanted: list[tuple[str, str]] = []
+    for role, count in (("meta", metas), ("storage", storages)):
+        names = [f"{role}{i + 1}" for i in range(count)]
+        wanted += [(role, name) for name in names or before if name.startswith(role)]
+    _write(state, [name for _, name in wanted])
+    return wanted
+
+
+def present(state: Path, wanted: list[tuple[str, str]]) -> list[tuple[str, str]]:
+    """List the nodes that exist in a `cfs up` state directory, requested this time or not."""
+    existing = {p.parent.name for p in state.glob(f"*/{FILE_NAME}")}
+    names = [n for n in wanted if n[1] in existing]
+    for name in sorted(existing):
+        role = name.rstrip("0123456789")
+        if role in ("meta", "storage") and (role, name) not in names:
+            names.append((role, name))
+    return names
+
+
+def _read(state: Path) -> list[str]:
+    file = _file(state)
+    return file.read_text().split() if file.exists() else []
+
+
+def _write(state: Path, names: list[str]) -> None:
+    if names != _read(state):
+        write_whole(_file(state), "".join(f"{name}\n" for name in names).encode(), mode=0o644)
+
+
+def _file(state: Path) -> Path:
+    file, spare = state / FILE, state / SPARE_FILE
+    is_ours = os.access(file, os.R_OK) and file.is_file() and _NAMES.fullmatch(file.read_bytes())
+    return spare if spare.exists() or (os.path.lexists(file) and not is_ours) else file
