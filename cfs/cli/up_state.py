@@ -87,6 +87,12 @@ def require_no_original(state: Path) -> None:
             )
 
 
+def require_not_elsewhere(state: Path) -> None:
+    """Raise ProcessError if the cluster runs in another container, where its pids belong."""
+    for file in sorted(state.glob(f"*/{FILE_NAME}")):
+        processes.require_not_elsewhere(file.parent)
+
+
 def require_no_orphans(state: Path) -> None:
     """Raise Refused if processes have outlived their directories here; they still write there."""
     here = Path(resolved(state))

@@ -225,6 +225,7 @@ def _take_turn(context: typer.Context, state: Path) -> ExitStack:
     turn.enter_context(up_state.locked(state))
     processes.wait_for_ending(state)
     up_state.require_no_original(state)
+    up_state.require_not_elsewhere(state)
     up_state.require_no_orphans(state)
     return turn
 

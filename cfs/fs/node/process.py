@@ -323,7 +323,7 @@ def run_until_signal(
         LOG.warning("key_not_applied", directory=str(directory), advice=advice)
     _test_libraries(name)
     if claim:
-        processes.claim(directory)
+        processes.claim(directory, lock=name in {"meta", "storage", "gateway"})
     # A node's files are private, but a mount's entries in system tables must be readable.
     os.umask(0o022 if name == "client" else 0o077)
     tempfile.tempdir = str(directory)  # the system's temporary directory may be small, or in memory

@@ -4,11 +4,14 @@ A running process writes its pid and start time to `run.pid`, so that a reused p
 for it. It appends a line when it begins to stop, and the outcome on exit; if that is missing, it
 was killed. `cfs up` and `cfs mount` start processes that outlive the terminal. Under systemd, `cfs
 serve` stays in the foreground.
+
+A pid means nothing in another container, so nodes and gateways also lock the file until they exit.
 """
 
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import signal
 import subprocess
@@ -36,12 +39,40 @@ class ProcessError(CfsError):
     exit_code = 3
 
 
-def claim(directory: Path, child: int = 0) -> None:
-    """Write this process's or a child's pid file. Raises ProcessError if it is in use."""
+def claim(directory: Path, child: int = 0, *, lock: bool = False) -> None:
+    """Write this process's or a child's pid file. Raises ProcessError if it is in use.
+
+    With `lock`, it stays locked until this process exits.
+    """
     pid, other = child or os.getpid(), running(directory)
     if other is not None and other != pid:
         raise ProcessError(f"{directory} is in use by process {other}; stop that process first")
+    if lock and other is None:
+        _lock(
+            directory, os.open(directory / PID_FILE, os.O_RDWR | os.O_CREAT, 0o666), fcntl.LOCK_EX
+        )
     (directory / PID_FILE).write_text(f"{pid} {start_time(pid)}\n")
+
+
+def require_not_elsewhere(directory: Path) -> None:
+    """Raise ProcessError if a process of another pid namespace runs in a node directory."""
+    with contextlib.suppress(OSError), (directory / PID_FILE).open() as file:
+        if running(directory) is None:
+            _lock(directory, file.fileno(), fcntl.LOCK_SH)
+
+
+def _lock(directory: Path, descriptor: int, mode: int) -> None:
+    """Lock a pid file that names no running process. Raises ProcessError."""
+    word = os.pread(descriptor, 32, 0).partition(b" ")[0]
+    is_ending = word.isdigit() and lingers(int(word))
+    try:
+        fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
+    except BlockingIOError:
+        if not is_ending:
+            raise ProcessError(
+                f"{directory} is in use by a process in another container or on its host: stop "
+                "that process first"
+            ) from None
 
 
 def announce_stop(directory: Path) -> None:

@@ -213,3 +213,28 @@ assert processes.failure(at) is None
 """
     subprocess.run([sys.executable, "-c", script, tmp_path], check=True)
     assert processes.failure(tmp_path) == expected
+
+
+HOLDER = """
+import pathlib, sys
+from cfs.fs.node import processes
+processes.claim(pathlib.Path(sys.argv[1]), lock=True)
+print(flush=True)
+sys.stdin.read()
+"""
+
+
+def test_a_process_of_another_pid_namespace_keeps_its_pid_file(tmp_path):
+    words, file = [sys.executable, "-c", HOLDER, tmp_path], tmp_path / processes.PID_FILE
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        holder.stdout.readline()
+        processes.require_not_elsewhere(tmp_path)
+        file.write_text(foreign := f"{holder.pid} 1\n")  # as another namespace sees it
+        with pytest.raises(processes.ProcessError, match="another container"):
+            processes.require_not_elsewhere(tmp_path)
+        second = subprocess.run(words, input="", capture_output=True, text=True, check=False)
+        assert "another container" in second.stderr
+        assert file.read_text() == foreign
+    processes.require_not_elsewhere(tmp_path)
+    subprocess.run(words, input=b"", capture_output=True, check=True)
+    assert file.read_text() != foreign
