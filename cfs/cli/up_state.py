@@ -26,6 +26,7 @@ from cfs.fs.node import processes
 from cfs.fs.node.address import is_free
 from cfs.fs.node.configuration import FILE_NAME
 from cfs.fs.node.daemons import Daemon, all_daemons, is_connected, is_local, was_revived
+from cfs.fs.node.process import configuration_of
 
 CONSOLE = f"admin/{launcher.RUN_DIRECTORY}"
 TURN_S = 600.0
@@ -125,6 +126,36 @@ def require_no_clash(state: Path) -> None:
             raise Refused(
                 f"the new cluster would overwrite {file}: move it away, or choose another --state"
             )
+
+
+def ownership_warnings(state: Path) -> list[str]:
+    """Warn root that it starts a user's cluster, and that user of the files that root has left."""
+    members = [file.parent for file in sorted(state.glob(f"*/{FILE_NAME}"))]
+    owner = (state / "admin").stat().st_uid if state / "admin" in members else 0
+    if owner and not os.geteuid():
+        problem = f"the cluster belongs to user {owner}, who cannot read the files that root writes"
+        when = "before that user starts it again, run"
+    elif os.geteuid() and any(map(_has_files_of_root, members)):
+        problem, when, owner = f"root has left files in {state}", "run", os.geteuid()
+    else:
+        return []
+    down = f"sudo cfs down --state {quoted(state)}"
+    paths = " ".join(map(quoted, (*members, *_outside_disks(members))))
+    return [f"{problem}: {when} {down}; sudo chown -R {owner} {paths}"]
+
+
+def _outside_disks(members: list[Path]) -> Iterator[Path]:
+    for member in members:
+        with suppress(CfsError, OSError):  # the start of the node reports it
+            yield from filter(Path.is_absolute, map(Path, configuration_of(member).storage.disks))
+
+
+def _has_files_of_root(member: Path) -> bool:
+    try:
+        closed = [path for path in member.iterdir() if not os.access(path, os.R_OK)]
+        return any(path.is_file() and not path.stat().st_uid for path in closed)
+    except OSError:  # the start of the node reports it
+        return False
 
 
 def _try_lock(state: Path) -> int | None:

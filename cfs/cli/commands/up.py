@@ -227,7 +227,13 @@ def _take_turn(context: typer.Context, state: Path) -> ExitStack:
     up_state.require_no_original(state)
     up_state.require_not_elsewhere(state)
     up_state.require_no_orphans(state)
+    _warn(up_state.ownership_warnings(state))
     return turn
+
+
+def _warn(problems: Iterable[object]) -> None:
+    for problem in problems:
+        typer.echo(f"! {problem}", err=True)
 
 
 def _has_cluster(state: Path) -> bool:
@@ -393,8 +399,7 @@ def _report(
         show(status)
     if mountpoint and not up_gateway.s3_url(state):
         warnings = warnings + embedded_s3.warnings(state)
-    for line in warnings:
-        typer.echo(f"! {line}", err=True)
+    _warn(warnings)
     console = _console(state)
     url = up_gateway.s3_url(state) or embedded_s3.url(state)
     if key is not None and not url:
