@@ -11,7 +11,10 @@ import os
 import re
 from pathlib import Path
 
+from cfs.core.api.cluster import NodeState
+from cfs.core.api.root import Status
 from cfs.fs.disk.whole import write_whole
+from cfs.fs.display.escaping import quoted
 from cfs.fs.node.configuration import FILE_NAME
 
 FILE = "planned"
@@ -47,6 +50,31 @@ def present(state: Path, wanted: list[tuple[str, str]]) -> list[tuple[str, str]]
         if role in ("meta", "storage") and (role, name) not in names:
             names.append((role, name))
     return names
+
+
+def is_ready(status: Status, new: list[tuple[str, str]]) -> bool:
+    """Return whether the cluster is available, or fully healthy if nodes were just created.
+
+    If another node has failed, health may take hours to return, so the new ones need only be in.
+    """
+    if status.health != "degraded" or not new:
+        return status.health != "down"
+    serving = {node.name for node in status.nodes if node.state == NodeState.IN}
+    names = {name for _, name in new}
+    has_failed = any(
+        node.state == NodeState.OUT or (node.state == NodeState.DOWN and node.name not in names)
+        for node in status.nodes
+    )
+    return has_failed and names <= serving
+
+
+def advice_for_lost(state: Path, role: str, name: str) -> str:
+    """Return what to do about a node that the cluster still has, but whose directory is lost."""
+    adopt = "; if its disks are elsewhere, name them with --disk" if role == "storage" else ""
+    return (
+        f"{name} is not started, because {state / name} is lost: put it back{adopt}; or run "
+        f"'cfs node out {name} --dir {quoted(state / 'admin')}', and the next cfs up replaces it"
+    )
 
 
 def _read(state: Path) -> list[str]:

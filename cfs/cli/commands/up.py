@@ -45,6 +45,7 @@ from cfs.core.api.root import Status
 from cfs.core.errors import CfsError, DeadlineExceeded, Refused
 from cfs.core.ids import ROOT_INO
 from cfs.fs.console import launcher
+from cfs.fs.disk.whole import remove_directory
 from cfs.fs.display.escaping import quoted
 from cfs.fs.gateway.fuse.mount_table import KIND, mount_at, resolved
 from cfs.fs.membership.directory import NodeDirectory
@@ -325,11 +326,14 @@ def _start_cluster(
         members.create_admin(state / "meta1", state / "admin", "admin")
     new = [(role, name) for role, name in wanted if not (state / name / FILE_NAME).exists()]
     client = [] if (state / "client" / FILE_NAME).exists() else [("client", "client")]
-    joining = new if is_restored else new + client
+    joining = new + ([] if is_restored else client)
     if joining:
         _until_answering(state)
-    for role, node_name in joining:  # before the new processes keep the machine busy
-        _join(state, role, node_name, disks.get(node_name, ()))
+    for node in joining:  # before the new processes keep the machine busy
+        if node not in new:
+            _join(state, *node)
+        elif not _add_node(state, *node, disks.get(node[1], ())):
+            new.remove(node)
     for problem in _start_all(state, new, addresses).values():
         raise problem
     if is_restored and client:  # its revocation waits until the mirror has found its disks
@@ -339,6 +343,21 @@ def _start_cluster(
         trio.run(_own_root, state / "admin")
         (state / UNOWNED_FILE).unlink()
     return [node for node in present + new if node[1] not in failed]
+
+
+def _add_node(state: Path, role: str, name: str, disks: tuple[Path, ...]) -> bool:
+    """Join a node. Warn and return False if the cluster has it, but its directory is lost."""
+    directory, was_there = state / name, os.path.lexists(state / name)
+    try:
+        _join(state, role, name, disks)
+    except Refused as error:
+        if error.detail.get("reason") != "name":
+            raise
+        if not was_there:  # it would be in the way of the original
+            remove_directory(directory)
+        _warn([up_plan.advice_for_lost(state, role, name)])
+        return False
+    return True
 
 
 async def _own_root(directory: Path) -> None:
@@ -676,7 +695,7 @@ def _until_answering(state: Path) -> None:
 
 
 def _until_ready(state: Path, new: list[tuple[str, str]]) -> None:
-    """Wait until the cluster is available, or fully healthy if nodes were just created.
+    """Wait until the cluster is ready, as `up_plan.is_ready` defines it.
 
     Raises ProcessError if a new node exits.
     """
@@ -690,7 +709,7 @@ def _until_ready(state: Path, new: list[tuple[str, str]]) -> None:
         except CfsError as error:
             problem = str(error)
             continue
-        if status.health == "ok" or (not new and status.health != "down"):
+        if up_plan.is_ready(status, new):
             return
         problem = "; ".join(status.summary)
         time.sleep(0.2)

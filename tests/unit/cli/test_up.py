@@ -321,3 +321,36 @@ def test_root_and_the_owner_are_told_how_to_return_the_files(tmp_path, monkeypat
     assert up_state.ownership_warnings(tmp_path) == []
     (tmp_path / "storage1/map").touch()
     assert "root has left files" in up_state.ownership_warnings(tmp_path)[0]
+
+
+def status_of(health, **states):
+    nodes = [SimpleNamespace(name=n, state=state, heartbeat=None) for n, state in states.items()]
+    return SimpleNamespace(health=health, nodes=nodes, problem_kinds=(), summary=("no storage",))
+
+
+@pytest.mark.parametrize(
+    ("health", "old", "new", "expected"),
+    [
+        ("ok", "in", "in", True),
+        ("degraded", "in", "in", False),
+        ("degraded", "in", "down", False),
+        ("degraded", "down", "joining", False),
+        ("degraded", "down", "in", True),
+        ("degraded", "out", "in", True),
+        ("down", "down", "in", False),
+    ],
+)
+def test_a_new_node_does_not_wait_for_the_repair_of_a_failed_one(health, old, new, expected):
+    status = status_of(health, storage1=old, storage2=new)
+    assert up_plan.is_ready(status, [("storage", "storage2")]) == expected
+    assert up_plan.is_ready(status, []) == (health != "down")
+
+
+def test_only_a_taken_name_means_a_lost_directory(tmp_path, monkeypatch):
+    monkeypatch.setattr(up, "_join", Mock(side_effect=Refused("foreign disk")))
+    with pytest.raises(Refused, match="foreign disk"):
+        up._add_node(tmp_path, "storage", "storage1", ())
+    (tmp_path / "storage1/disk").mkdir(parents=True)
+    monkeypatch.setattr(up, "_join", Mock(side_effect=Refused("taken", reason="name")))
+    assert not up._add_node(tmp_path, "storage", "storage1", ())
+    assert (tmp_path / "storage1/disk").exists()
