@@ -15,6 +15,7 @@ from cfs.core.api.root import Status
 from cfs.core.errors import CfsError
 from cfs.core.place.replicas import mirror_copies, mirror_copies_wanted
 from cfs.fs.disk import media
+from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node.configuration import FILE_NAME
 from cfs.fs.node.process import configuration_of
 from cfs.fs.node.quantity import ConfigurationError, profile_for
@@ -34,6 +35,18 @@ def deal(state: Path, disks: Sequence[Path], storages: int) -> Dealt:
     _require_distinct(disks)
     names = (f"storage{at + 1}" for at in range(storages))
     return {name: checked(disks[at::storages], state / name) for at, name in enumerate(names)}
+
+
+def remember(state: Path, dealt: Dealt) -> None:
+    """Note the disks of the nodes that have yet to join, in case this run is interrupted."""
+    for name, disks in dealt.items():
+        if not (directory := NodeDirectory(state / name)).exists():
+            directory.write_disks(list(disks))
+
+
+def remembered(storage: Path) -> tuple[Path, ...]:
+    """Return the disks that an earlier run has noted for a node. Raises ConfigurationError."""
+    return checked(NodeDirectory(storage).disks(), storage)
 
 
 def awaits_mirror(state: Path, status: Status) -> bool:

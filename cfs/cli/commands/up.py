@@ -193,6 +193,7 @@ def up(
         _create(state, requested, shards, groups, name, follow, chosen)
     elif follow is not None and not is_restored:
         _check_followed(state, follow)
+    up_disks.remember(state, dealt)
     _note_state(state, is_new_secondary=not exists and follow is not None)
     wanted = up_plan.save(state, *_counts(context, state, metas, storages, has_disks=bool(disks)))
 
@@ -200,7 +201,7 @@ def up(
         present = up_plan.present(state, wanted)
         addresses = _addresses(state) if metrics else NoMetrics()
         since_ms, stopped = time.time_ns() // 1_000_000, list(_missing(state, present))
-        running = _start_cluster(state, wanted, present, addresses, dealt, exists=exists)
+        running = _start_cluster(state, wanted, present, addresses, exists=exists)
         if follow is not None and is_restored:  # only the running node can rewrite its site link
             _check_followed(state, follow, wait_s=HEARTBEAT_WAIT_S)
         if not no_mount:
@@ -311,7 +312,6 @@ def _start_cluster(
     wanted: list[tuple[str, str]],
     present: list[tuple[str, str]],
     addresses: Addresses | NoMetrics,
-    disks: up_disks.Dealt,
     *,
     exists: bool,
 ) -> list[tuple[str, str]]:
@@ -332,7 +332,7 @@ def _start_cluster(
     for node in joining:  # before the new processes keep the machine busy
         if node not in new:
             _join(state, *node)
-        elif not _add_node(state, *node, disks.get(node[1], ())):
+        elif not _add_node(state, *node):
             new.remove(node)
     for problem in _start_all(state, new, addresses).values():
         raise problem
@@ -345,11 +345,11 @@ def _start_cluster(
     return [node for node in present + new if node[1] not in failed]
 
 
-def _add_node(state: Path, role: str, name: str, disks: tuple[Path, ...]) -> bool:
+def _add_node(state: Path, role: str, name: str) -> bool:
     """Join a node. Warn and return False if the cluster has it, but its directory is lost."""
     directory, was_there = state / name, os.path.lexists(state / name)
     try:
-        _join(state, role, name, disks)
+        _join(state, role, name, up_disks.remembered(directory))
     except Refused as error:
         if error.detail.get("reason") != "name":
             raise

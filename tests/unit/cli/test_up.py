@@ -349,8 +349,21 @@ def test_a_new_node_does_not_wait_for_the_repair_of_a_failed_one(health, old, ne
 def test_only_a_taken_name_means_a_lost_directory(tmp_path, monkeypatch):
     monkeypatch.setattr(up, "_join", Mock(side_effect=Refused("foreign disk")))
     with pytest.raises(Refused, match="foreign disk"):
-        up._add_node(tmp_path, "storage", "storage1", ())
+        up._add_node(tmp_path, "storage", "storage1")
     (tmp_path / "storage1/disk").mkdir(parents=True)
     monkeypatch.setattr(up, "_join", Mock(side_effect=Refused("taken", reason="name")))
-    assert not up._add_node(tmp_path, "storage", "storage1", ())
+    assert not up._add_node(tmp_path, "storage", "storage1")
     assert (tmp_path / "storage1/disk").exists()
+
+
+def test_the_disks_of_an_interrupted_first_run_are_used_by_the_next(tmp_path, monkeypatch):
+    state, join = tmp_path / "state", Mock()
+    monkeypatch.setattr(up, "_join", join)
+    for disk in (tmp_path / "a", tmp_path / "b"):  # the last command counts
+        disk.mkdir()
+        assert str(invoke(state, monkeypatch, "--disk", disk)) == "starting"
+        assert str(invoke(state, monkeypatch)) == "starting"
+        up._add_node(state, "storage", "storage1")
+        join.assert_called_with(state, "storage", "storage1", (disk,))
+    up._add_node(state, "storage", "storage2")
+    join.assert_called_with(state, "storage", "storage2", ())
