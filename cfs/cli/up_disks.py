@@ -12,9 +12,10 @@ from cfs.cli.commands.add_disk import add_disk
 from cfs.core import levels
 from cfs.core.api.cluster import Profile
 from cfs.core.api.root import Status
-from cfs.core.errors import CfsError
+from cfs.core.errors import CfsError, Refused
 from cfs.core.place.replicas import mirror_copies, mirror_copies_wanted
 from cfs.fs.disk import media
+from cfs.fs.gateway.fuse.mount_table import resolved
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node.configuration import FILE_NAME
 from cfs.fs.node.process import configuration_of
@@ -84,12 +85,18 @@ def checked(disks: Sequence[Path], storage: Path) -> tuple[Path, ...]:
     return paths
 
 
-def found_in(parent: Path, storage: Path) -> list[Path]:
-    """Return the subdirectories of `--disks-in`, and add the new ones to an existing node."""
+def found_in(parent: Path, storage: Path, mountpoint: Path | None = None) -> list[Path]:
+    """Return the subdirectories of `--disks-in`, and add the new ones to an existing node.
+
+    The state directory, its members and the mount point are no disks.
+    """
     if not parent.is_dir():
         raise ConfigurationError(f"--disks-in {parent} is no directory: create it")
+    members = (file.parent for file in storage.parent.glob(f"*/{FILE_NAME}"))
+    own = {resolved(path) for path in (storage.parent, storage, *members, mountpoint) if path}
     with os.scandir(parent.absolute()) as entries:
-        disks = sorted(Path(e) for e in entries if e.is_dir() and e.name != "lost+found")
+        others = (e for e in entries if e.name != "lost+found" and resolved(e.path) not in own)
+        disks = sorted(Path(e) for e in others if e.is_dir())
     if not disks and parent.is_mount():
         raise ConfigurationError(
             f"{parent} is a mount point without directories: mount each disk below it instead"
@@ -100,6 +107,13 @@ def found_in(parent: Path, storage: Path) -> list[Path]:
             with redirect_stdout(sys.stderr):  # the output may be JSON
                 add_disk(storage, disk)
     return disks
+
+
+def require_outside(mountpoint: Path, paths: Sequence[Path]) -> None:
+    """Raise Refused if the mount would hide the state directory or a disk."""
+    for path in paths:
+        if Path(resolved(path)).is_relative_to(resolved(mountpoint)):
+            raise Refused(f"a mount at {mountpoint} would hide {path}; choose another --mount")
 
 
 def _unconfigured(disks: Sequence[Path], storage: Path) -> list[Path]:

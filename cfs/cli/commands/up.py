@@ -178,12 +178,15 @@ def up(
     turn = _take_turn(context, state)
     key, is_restored = up_key.requested(), _is_restored(state)
     exists = _has_cluster(state) or is_restored
-    disks, metas, storages = _with_disks(context, state, disks or [], disks_in, metas, storages)
+    point = None if no_mount else mountpoint
+    disks = _all_disks(context, state, point, disks or [], disks_in)
+    if (disks or disks_in) and not _is_given(context, "storages"):  # one node of each kind
+        metas, storages = metas if _is_given(context, "metas") else 1, 1
     dealt = up_disks.deal(state, disks, storages)
     places = storages if exists else up_disks.count_devices(dealt) or storages
     requested = parse_profile(profile) if profile else profile_for(places)
     asked, mounted = requested if profile else None, None if no_mount else mountpoint.absolute()
-    _check_outlets(context, state, None if no_mount else mountpoint, s3)
+    _check_outlets(context, state, point, s3)
     if not exists:
         up_state.require_no_clash(state)
         reinstall.require_unused(disks, state / "meta1")
@@ -263,25 +266,23 @@ def _counts(
     return metas, storages
 
 
-def _with_disks(
+def _all_disks(
     context: typer.Context,
     state: Path,
+    mountpoint: Path | None,
     disks: list[Path],
     disks_in: Path | None,
-    metas: int,
-    storages: int,
-) -> tuple[list[Path], int, int]:
-    """Return all disks and the numbers of nodes; with disks, the default is one of each kind."""
-    has_storages = _is_given(context, "storages")
+) -> list[Path]:
+    """Return the disks of `--disk` or `--disks-in`. Raises CfsError."""
     if disks_in is not None:
-        if disks or (has_storages and storages != 1):
+        if disks or (_is_given(context, "storages") and context.params["storages"] != 1):
             raise ConfigurationError(
                 "--disks-in names all disks of one storage node; omit --disk and --storage"
             )
-        disks = up_disks.found_in(disks_in, state / "storage1")
-    if has_storages or not (disks or disks_in):
-        return disks, metas, storages
-    return disks, metas if _is_given(context, "metas") else 1, 1
+        disks = up_disks.found_in(disks_in, state / "storage1", mountpoint)
+    if mountpoint is not None:
+        up_disks.require_outside(mountpoint, [state, *disks])
+    return disks
 
 
 def _is_restored(state: Path) -> bool:

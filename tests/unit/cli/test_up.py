@@ -10,7 +10,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from cfs.cli import up_metrics, up_plan, up_state
+from cfs.cli import up_disks, up_metrics, up_plan, up_state
 from cfs.cli.commands import up
 from cfs.core.api.cluster import Profile
 from cfs.core.errors import Refused
@@ -367,3 +367,23 @@ def test_the_disks_of_an_interrupted_first_run_are_used_by_the_next(tmp_path, mo
         join.assert_called_with(state, "storage", "storage1", (disk,))
     up._add_node(state, "storage", "storage2")
     join.assert_called_with(state, "storage", "storage2", ())
+
+
+def test_the_state_and_the_mount_point_are_no_disks(tmp_path):
+    for name in ("a", "b", "mnt", "state"):
+        (tmp_path / name).mkdir()
+    found = up_disks.found_in(tmp_path, tmp_path / "state/storage1", tmp_path / "mnt")
+    assert [disk.name for disk in found] == ["a", "b"]
+    found = up_disks.found_in(tmp_path, tmp_path / "a/state/storage1", tmp_path / "b/mnt")
+    assert len(found) == 4
+    up_disks.require_outside(tmp_path / "state/mnt", [tmp_path / "state", tmp_path / "state/mnt2"])
+
+
+@pytest.mark.parametrize("words", ["--state mnt", "--state mnt/state", "--disk mnt"])
+def test_a_mount_that_would_hide_the_data_is_refused(tmp_path, monkeypatch, words):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "mnt").mkdir()
+    app = typer.Typer()
+    app.command()(up.up)
+    assert "would hide" in str(CliRunner().invoke(app, words.split()).exception)
+    assert list(tmp_path.rglob("*")) == [tmp_path / "mnt"]
