@@ -8,6 +8,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import redirect_stdout
 from pathlib import Path
 
+import typer
+
 from cfs.cli.commands.add_disk import add_disk
 from cfs.core import levels
 from cfs.core.api.cluster import Profile
@@ -15,6 +17,7 @@ from cfs.core.api.root import Status
 from cfs.core.errors import CfsError, Refused
 from cfs.core.place.replicas import mirror_copies, mirror_copies_wanted
 from cfs.fs.disk import media
+from cfs.fs.display.escaping import quoted
 from cfs.fs.gateway.fuse.mount_table import resolved
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node.configuration import FILE_NAME
@@ -104,8 +107,8 @@ def found_in(parent: Path, storage: Path, mountpoint: Path | None = None) -> lis
     if (storage / FILE_NAME).exists():
         for disk in _unconfigured(disks, storage):
             _require_usable(disk)
-            with redirect_stdout(sys.stderr):  # the output may be JSON
-                add_disk(storage, disk)
+            if not _add(storage, disk):
+                disks.remove(disk)
     return disks
 
 
@@ -114,6 +117,23 @@ def require_outside(mountpoint: Path, paths: Sequence[Path]) -> None:
     for path in paths:
         if Path(resolved(path)).is_relative_to(resolved(mountpoint)):
             raise Refused(f"a mount at {mountpoint} would hide {path}; choose another --mount")
+
+
+def _add(storage: Path, disk: Path) -> bool:
+    """Add a disk to a node. Warn and return False if it is only a directory on a used one."""
+    try:
+        with redirect_stdout(sys.stderr):  # the output may be JSON
+            add_disk(storage, disk)
+    except Refused as error:
+        if error.detail.get("reason") != "unmounted":
+            raise
+        typer.echo(
+            f"! {quoted(disk)} is not used, because no further disk is mounted there: mount one, "
+            f"or run cfs node add-disk --dir {quoted(storage)} --disk {quoted(disk)} --unmounted",
+            err=True,
+        )
+        return False
+    return True
 
 
 def _unconfigured(disks: Sequence[Path], storage: Path) -> list[Path]:

@@ -142,7 +142,8 @@ def _check_new(disk: Path, present: Sequence[Path], directory: Path, *, unmounte
     if not unmounted and where in used:
         raise Refused(
             f"{quoted(disk)} is on the file system at {quoted(where)}, which is in use: mount the "
-            "disk there, or add --unmounted to use that file system"
+            "disk there, or add --unmounted to use that file system",
+            reason="unmounted",
         )
 
 

@@ -11,7 +11,7 @@ import typer
 from typer.testing import CliRunner
 
 from cfs.cli import up_disks, up_metrics, up_plan, up_state
-from cfs.cli.commands import up
+from cfs.cli.commands import add_disk, up
 from cfs.core.api.cluster import Profile
 from cfs.core.errors import Refused
 from cfs.fs.node.processes import ProcessError
@@ -387,3 +387,19 @@ def test_a_mount_that_would_hide_the_data_is_refused(tmp_path, monkeypatch, word
     app.command()(up.up)
     assert "would hide" in str(CliRunner().invoke(app, words.split()).exception)
     assert list(tmp_path.rglob("*")) == [tmp_path / "mnt"]
+
+
+def test_a_new_plain_directory_among_the_disks_is_skipped(tmp_path, monkeypatch, capsys):
+    def check(storage, disk):
+        add_disk._check_new(disk, [], storage, unmounted=False)
+
+    storage, new = tmp_path / "storage1", tmp_path / "disks/new"
+    for path in (storage, new):
+        path.mkdir(parents=True)
+    (storage / "cfs.toml").touch()
+    monkeypatch.setattr(up_disks, "add_disk", check)
+    assert up_disks.found_in(new.parent, storage) == []
+    assert f"add-disk --dir {storage} --disk {new} --unmounted" in capsys.readouterr().err
+    monkeypatch.setattr(up_disks, "add_disk", Mock(side_effect=Refused("foreign disk")))
+    with pytest.raises(Refused, match="foreign disk"):
+        up_disks.found_in(new.parent, storage)
