@@ -16,6 +16,7 @@ from pathlib import Path
 from cfs.cli import up_smb
 from cfs.cli.calls import call_admin
 from cfs.core.api import admin
+from cfs.core.errors import Refused
 from cfs.fs.disk.whole import write_whole
 from cfs.fs.gateway.smb.samba import check_machine
 from cfs.fs.node import processes
@@ -30,6 +31,7 @@ START_S = 60.0
 STOP_S = 60.0
 RELEASE_S = 5.0
 """How long the children of a killed gateway may keep its port."""
+_ALL_ADDRESSES = ("", "0.0.0.0", "::")  # noqa: S104 - binds nothing
 
 
 def protocols(*, nfs: bool, smb: bool) -> list[str]:
@@ -53,6 +55,26 @@ def s3_url(state: Path) -> str:
         return ""
     host, port = _reachable(listen)
     return f"http://[{host}]:{port}" if ":" in host else f"http://{host}:{port}"
+
+
+def check_s3(state: Path, listen: str) -> None:
+    """Raise CfsError unless the gateway can listen at an address, or has its port already."""
+    if not listen:
+        return
+    host, port = parse_address(listen)
+    is_ours = processes.running(state / NAME) is not None and s3_url(state).endswith(f":{port}")
+    if not is_free((host, 0 if is_ours else port)):
+        raise Refused(
+            f"S3 cannot be served at {listen}; choose a free port at an address of this machine"
+        )
+
+
+def warnings(state: Path) -> list[str]:
+    """Return a warning if S3 listens on all addresses, which the printed URL does not show."""
+    listen = _s3_address(state)
+    if not listen or parse_address(listen)[0] not in _ALL_ADDRESSES:
+        return []
+    return [f"S3 listens on all addresses ({listen}), also at later starts; --s3 changes that"]
 
 
 def start(
@@ -117,7 +139,7 @@ def _s3_address(state: Path) -> str:
 
 def _reachable(listen: str) -> tuple[str, int]:
     host, port = parse_address(listen)
-    return HOST if host in ("", "0.0.0.0", "::") else host, port  # noqa: S104 - binds nothing
+    return HOST if host in _ALL_ADDRESSES else host, port
 
 
 def _export_to_loopback(directory: Path) -> None:

@@ -50,12 +50,11 @@ from cfs.fs.display.escaping import quoted
 from cfs.fs.gateway.fuse.mount_table import KIND, mount_at, resolved
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node import processes
-from cfs.fs.node.address import is_free
 from cfs.fs.node.configuration import FILE_NAME
 from cfs.fs.node.daemons import daemons, daemons_of, is_foreign, is_local, keeper_of, was_revived
 from cfs.fs.node.discovery import STATE, remember
 from cfs.fs.node.process import configuration_of
-from cfs.fs.node.quantity import ConfigurationError, parse_address, parse_profile, profile_for
+from cfs.fs.node.quantity import ConfigurationError, parse_profile, profile_for
 from cfs.fs.root.bootstrap import PLACEMENT_COUNT, SHARD_COUNT
 
 if TYPE_CHECKING:
@@ -419,7 +418,7 @@ def _report(
         show(status)
     if mountpoint and not up_gateway.s3_url(state):
         warnings = warnings + embedded_s3.warnings(state)
-    _warn(warnings)
+    _warn(warnings + up_gateway.warnings(state))
     console = _console(state)
     url = up_gateway.s3_url(state) or embedded_s3.url(state)
     if key is not None and not url:
@@ -530,7 +529,7 @@ def _check_outlets(context: typer.Context, state: Path, mountpoint: Path | None,
         _check_no_mount(context)
     else:
         _check_mount(state, mountpoint)
-    _check_s3(state, s3)
+    up_gateway.check_s3(state, s3)
 
 
 def _check_mount(state: Path, mountpoint: Path) -> None:
@@ -559,18 +558,6 @@ def _check_no_mount(context: typer.Context) -> None:
         _is_given(context, "tried") and context.params["tried"]
     ):
         raise ConfigurationError("--mount and --trial contradict --no-mount; omit one of them")
-
-
-def _check_s3(state: Path, listen: str) -> None:
-    """Raise CfsError unless the gateway can listen at an address, or has its port already."""
-    if not listen:
-        return
-    address = parse_address(listen)
-    running = processes.running(state / up_gateway.NAME) is not None
-    if not is_free(address) and not (
-        running and up_gateway.s3_url(state).endswith(f":{address[1]}")
-    ):
-        raise Refused(f"S3 cannot be served at {listen}; choose a free port of this machine")
 
 
 def _is_given(context: typer.Context, parameter: str) -> bool:

@@ -10,7 +10,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from cfs.cli import up_disks, up_metrics, up_plan, up_state
+from cfs.cli import up_disks, up_gateway, up_metrics, up_plan, up_state
 from cfs.cli.commands import add_disk, up
 from cfs.core.api.cluster import Profile
 from cfs.core.errors import Refused
@@ -403,3 +403,24 @@ def test_a_new_plain_directory_among_the_disks_is_skipped(tmp_path, monkeypatch,
     monkeypatch.setattr(up_disks, "add_disk", Mock(side_effect=Refused("foreign disk")))
     with pytest.raises(Refused, match="foreign disk"):
         up_disks.found_in(new.parent, storage)
+
+
+def test_the_port_of_the_running_gateway_does_not_excuse_a_foreign_address(tmp_path):
+    (tmp_path / "gateway").mkdir()
+    up.processes.claim(tmp_path / "gateway")
+    with socket.create_server((up.HOST, 0)) as gateway:
+        port = gateway.getsockname()[1]
+        (tmp_path / "gateway/s3").write_text(f"{up.HOST}:{port}\n")
+        for host in (up.HOST, ""):
+            up_gateway.check_s3(tmp_path, f"{host}:{port}")
+        with pytest.raises(Refused, match="an address of this machine"):
+            up_gateway.check_s3(tmp_path, f"192.0.2.1:{port}")
+
+
+@pytest.mark.parametrize(
+    ("listen", "count"), [(":9000", 1), ("[::]:9000", 1), ("127.0.0.1:9000", 0), ("", 0)]
+)
+def test_s3_on_all_addresses_is_reported(tmp_path, listen, count):
+    (tmp_path / "gateway").mkdir()
+    (tmp_path / "gateway/s3").write_text(listen)
+    assert len(up_gateway.warnings(tmp_path)) == count
