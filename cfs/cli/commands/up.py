@@ -39,7 +39,7 @@ from cfs.cli.mount_check import smoke_test
 from cfs.cli.output.report import Json, report
 from cfs.core import levels
 from cfs.core.api.admin import S3Secret
-from cfs.core.api.cluster import ClusterMap, Profile
+from cfs.core.api.cluster import ClusterMap, NodeState, Profile
 from cfs.core.api.gateways import GATEWAYS_LEVEL
 from cfs.core.api.root import Status
 from cfs.core.errors import CfsError, DeadlineExceeded, Refused
@@ -210,11 +210,14 @@ def up(
             _mount(state, mountpoint, addresses)
         hints = _gateway(state, protocols, s3, addresses)
         status = _settled_status(state, stopped, since_ms)
-        test_result = smoke_test(mounted) if mounted and tried and not status.map.follows else ""
+        is_writable = status.health != "down" and not status.map.follows  # or the test would block
+        test_result = smoke_test(mounted) if mounted and tried and is_writable else ""
         warnings = unapplied_options(status.map, asked, shards, groups, level)
         warnings += map(str, _missing(state, running).values())
         hints += addresses.write()
         _report(status, state, mounted, test_result, warnings, hints, key, as_json=as_json)
+        if status.health == "down" and not foreground:  # a container stays up for the repair
+            raise _not_ready(state, "; ".join(status.summary))
         turn.close()  # --foreground keeps running
 
     if foreground:
@@ -675,17 +678,18 @@ def _missing(state: Path, nodes: list[tuple[str, str]]) -> dict[str, processes.P
 def _until_answering(state: Path) -> None:
     """Wait up to `READY_S` for a leader, which on a slow machine outlasts a request's timeout."""
     deadline = time.monotonic() + READY_S
-    while time.monotonic() < deadline and any(map(processes.running, state.glob("meta*"))):
+    while time.monotonic() < deadline:
         with suppress(CfsError):
             fetch(state / "admin", timeout_s=5)
             return
+        _require_any_running(state, "meta")
         time.sleep(0.2)
 
 
 def _until_ready(state: Path, new: list[tuple[str, str]]) -> None:
     """Wait until the cluster is ready, as `up_plan.is_ready` defines it.
 
-    Raises ProcessError if a new node exits.
+    Raises ProcessError if a new node exits, and DeadlineExceeded.
     """
     deadline = time.monotonic() + READY_S
     problem = "no response"
@@ -695,21 +699,36 @@ def _until_ready(state: Path, new: list[tuple[str, str]]) -> None:
         try:
             status = fetch(state / "admin", timeout_s=5)
         except CfsError as error:
+            _require_any_running(state, "meta")
             problem = str(error)
             continue
         if up_plan.is_ready(status, new):
             return
+        if status.health == "down":
+            _require_any_running(state, "storage")
         problem = "; ".join(status.summary)
         time.sleep(0.2)
-    raise DeadlineExceeded(f"the cluster is not ready: {problem}; see {state}/*/log")
+    raise _not_ready(state, problem)
+
+
+def _require_any_running(state: Path, role: str) -> None:
+    """Raise DeadlineExceeded with the reasons if all nodes of a role have exited."""
+    nodes = [node for node in up_plan.present(state, []) if node[0] == role]
+    if nodes and len(ended := _missing(state, nodes)) == len(nodes):
+        raise _not_ready(state, "; ".join(map(str, ended.values())))
+
+
+def _not_ready(state: Path, problem: str) -> DeadlineExceeded:
+    return DeadlineExceeded(f"the cluster is not ready: {problem}; see {state}/*/log")
 
 
 def _settled_status(state: Path, started: Collection[str], since_ms: int) -> Status:
     """Return the cluster status once it is healthy, or after a timeout (`SETTLE_S`).
 
-    First waits for each `started` node to exit or send a heartbeat, because the cluster briefly
-    counts the last heartbeat of a node's previous process as a sign of life. It also waits for the
-    copies of the metadata mirror, unless the status says why there are none.
+    First waits for each `started` node to send a heartbeat or be marked down, because the cluster
+    briefly counts the last heartbeat of a node's previous process as a sign of life. It also waits
+    for the copies of the metadata mirror, unless the status says why there are none, and while the
+    cluster is down although all these nodes run.
     """
     began = time.monotonic()
     while True:
@@ -720,7 +739,10 @@ def _settled_status(state: Path, started: Collection[str], since_ms: int) -> Sta
                 raise
             continue
         heard = {n.name for n in status.nodes if n.heartbeat and n.heartbeat.started_ms >= since_ms}
-        awaited = any(name not in heard and processes.running(state / name) for name in started)
+        serving = {n.name for n in status.nodes if n.state == NodeState.IN}
+        alive = {name for name in started if processes.running(state / name)}
+        awaited = any(name not in heard and name in alive | serving for name in started)
+        awaited |= status.health == "down" and len(alive) == len(started)
         if not awaited and "mirror_missing" not in status.problem_kinds:
             awaited = up_disks.awaits_mirror(state, status)
         if status.health == "ok" and not awaited:

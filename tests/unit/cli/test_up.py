@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from cfs.cli import up_disks, up_gateway, up_metrics, up_plan, up_state
 from cfs.cli.commands import add_disk, up
 from cfs.core.api.cluster import Profile
-from cfs.core.errors import Refused
+from cfs.core.errors import DeadlineExceeded, Refused
 from cfs.fs.node.processes import ProcessError
 
 
@@ -424,3 +424,44 @@ def test_s3_on_all_addresses_is_reported(tmp_path, listen, count):
     (tmp_path / "gateway").mkdir()
     (tmp_path / "gateway/s3").write_text(listen)
     assert len(up_gateway.warnings(tmp_path)) == count
+
+
+@pytest.mark.parametrize(
+    ("name", "answer"),
+    [("meta1", DeadlineExceeded("check the network")), ("storage1", status_of("down"))],
+)
+def test_the_wait_ends_with_the_reason_once_all_nodes_of_a_role_have_exited(
+    tmp_path, monkeypatch, name, answer
+):
+    (tmp_path / name / "log").mkdir(parents=True)
+    (tmp_path / name / "cfs.toml").touch()
+    (tmp_path / name / up.OUTPUT_FILE).write_text("cfs: the reason\n")
+    monkeypatch.setattr(up, "fetch", Mock(side_effect=[answer, answer, status_of("ok")]))
+    with pytest.raises(DeadlineExceeded, match=f"{name} is not running.*the reason"):
+        up._until_ready(tmp_path, [])
+    up.processes.claim(tmp_path / name)
+    up._until_ready(tmp_path, [])
+
+
+def test_the_status_is_not_settled_while_it_counts_an_exited_node(tmp_path, monkeypatch):
+    answers = [status_of("ok", storage1="in"), status_of("down", storage1="down")]
+    monkeypatch.setattr(up, "fetch", Mock(side_effect=answers))
+    monkeypatch.setattr(up, "SETTLE_S", 0)
+    monkeypatch.setattr(up_disks, "awaits_mirror", lambda *_: False)
+    assert up._settled_status(tmp_path, ["storage1"], 0).health == "down"
+
+
+@pytest.mark.parametrize("health", ["down", "degraded"])
+def test_a_cluster_that_is_down_is_not_tested_and_fails_the_command(tmp_path, monkeypatch, health):
+    status, steps = status_of(health), Mock()
+    status.map = SimpleNamespace(follows="")
+    for step in ("remember", "_mount", "_report", "smoke_test"):
+        monkeypatch.setattr(up, step, getattr(steps, step))
+    for step in ("_start_cluster", "unapplied_options"):
+        monkeypatch.setattr(up, step, lambda *_, **__: [])
+    monkeypatch.setattr(up, "_settled_status", lambda *_: status)
+    app = typer.Typer()
+    app.command()(up.up)
+    done = CliRunner().invoke(app, ["--state", f"{tmp_path}/s", "--mount", f"{tmp_path}/m"])
+    assert steps._report.called
+    assert steps.smoke_test.called == (done.exception is None) == (health != "down")
