@@ -11,6 +11,7 @@ import json
 import socket
 import time
 from collections.abc import Callable, Collection
+from ipaddress import ip_address, ip_network
 from pathlib import Path
 
 from cfs.cli import up_smb
@@ -106,8 +107,7 @@ def start(
         addresses.append(_reachable(listen))
     if port := ports.get("nfs"):
         options += ["--nfs", "--nfs-listen", f"{HOST}:{port}", "--no-portmapper"]
-        mount = f"vers=3,tcp,port={port},mountport={port},nolock"
-        hints.append(f"nfs:   sudo mount -t nfs -o {mount} {HOST}:/ /mnt")
+        hints.append(_nfs_hint(state, port))
     if port := ports.get("smb"):
         options += ["--smb", "--smb-listen", f"{HOST}:{port}"]
         hints.append(up_smb.mount_hint(state, HOST, port))
@@ -118,6 +118,15 @@ def start(
         processes.start(arguments, directory, output)
         _wait_until_listening(directory, addresses, output)
     return hints
+
+
+def _nfs_hint(state: Path, port: int) -> str:
+    """Return the line with the command that mounts the export, unless that was removed."""
+    exports = call_admin(state / "admin", admin.NfsExportList()).exports
+    if not any(e.path == "/" and ip_address(HOST) in ip_network(e.network) for e in exports):
+        return f"nfs:   {HOST}:{port}, but / is not exported to {HOST}; see cfs nfs export list"
+    mount = f"vers=3,tcp,port={port},mountport={port},nolock"
+    return f"nfs:   sudo mount -t nfs -o {mount} {HOST}:/ /mnt"
 
 
 def _require_free(listen: str) -> None:

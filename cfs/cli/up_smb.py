@@ -24,7 +24,7 @@ def prepare(state: Path) -> None:
     The share covers the whole file system.
     """
     directory = state / "admin"
-    if SHARE not in {s.name.lower() for s in call_admin(directory, admin.SmbShareList()).shares}:
+    if not _has_share(directory):
         call_admin(directory, admin.SmbShareAdd(name=SHARE, path="/"))
     if all(user.uid for user in call_admin(directory, admin.SmbUserList()).users):
         password = secrets.token_hex(10)
@@ -33,7 +33,16 @@ def prepare(state: Path) -> None:
 
 
 def mount_hint(state: Path, host: str, port: int) -> str:
-    """Return the line with the command that mounts the share."""
-    file = state / PASSWORD_FILE
+    """Return the line with the command that mounts the share, unless it or its user is gone."""
+    directory, file = state / "admin", state / PASSWORD_FILE
+    if USER not in {user.name for user in call_admin(directory, admin.SmbUserList()).users}:
+        file.unlink(missing_ok=True)  # a later user of this name has another password
+        return f"smb:   {host}:{port}, but there is no user {USER}; see cfs smb user list"
+    if not _has_share(directory):
+        return f"smb:   {host}:{port}, but there is no share {SHARE}; see cfs smb share list"
     login = f"username={USER}" + (f",password={file.read_text()}" if file.exists() else "")
     return f"smb:   sudo mount -t cifs -o port={port},{login} //{host}/{SHARE} /mnt"
+
+
+def _has_share(directory: Path) -> bool:
+    return SHARE in {s.name.lower() for s in call_admin(directory, admin.SmbShareList()).shares}

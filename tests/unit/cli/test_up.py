@@ -10,7 +10,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from cfs.cli import up_disks, up_gateway, up_metrics, up_plan, up_state
+from cfs.cli import up_disks, up_gateway, up_metrics, up_plan, up_smb, up_state
 from cfs.cli.commands import add_disk, up
 from cfs.core.api.cluster import Profile
 from cfs.core.errors import DeadlineExceeded, Refused
@@ -465,3 +465,28 @@ def test_a_cluster_that_is_down_is_not_tested_and_fails_the_command(tmp_path, mo
     done = CliRunner().invoke(app, ["--state", f"{tmp_path}/s", "--mount", f"{tmp_path}/m"])
     assert steps._report.called
     assert steps.smoke_test.called == (done.exception is None) == (health != "down")
+
+
+@pytest.mark.parametrize(
+    ("path", "network", "expected"),
+    [("/", "127.0.0.0/8", True), ("/", "::/0", False), ("/a", "127.0.0.1/32", False)],
+)
+def test_the_nfs_command_is_printed_only_for_an_export(
+    tmp_path, monkeypatch, path, network, expected
+):
+    reply = SimpleNamespace(exports=[SimpleNamespace(path=path, network=network)])
+    monkeypatch.setattr(up_gateway, "call_admin", lambda *_: reply)
+    assert ("sudo mount" in up_gateway._nfs_hint(tmp_path, 2049)) == expected
+
+
+@pytest.mark.parametrize(("user", "share"), [("root", "cfs"), ("ann", "cfs"), ("root", "other")])
+def test_the_smb_password_is_printed_only_while_it_works(tmp_path, monkeypatch, user, share):
+    (tmp_path / "admin").mkdir()
+    (tmp_path / up_smb.PASSWORD_FILE).write_text("secret")
+    reply = SimpleNamespace(
+        users=[SimpleNamespace(name=user)], shares=[SimpleNamespace(name=share)]
+    )
+    monkeypatch.setattr(up_smb, "call_admin", lambda *_: reply)
+    hint = up_smb.mount_hint(tmp_path, up.HOST, 445)
+    assert ("password=secret" in hint) == ((user, share) == ("root", "cfs"))
+    assert (tmp_path / up_smb.PASSWORD_FILE).exists() == (user == "root")
