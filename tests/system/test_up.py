@@ -3,6 +3,7 @@
 import contextlib
 import http.client
 import os
+import re
 import shutil
 import signal
 import socket
@@ -211,3 +212,24 @@ def test_the_s3_address_is_printed_only_while_the_mount_serves_it(cluster):
     done = cluster.up()
     assert f"s3:    {url} " in done.stdout
     assert "another program" not in done.stderr
+
+
+def test_a_removed_node_stays_away_and_a_lost_one_is_replaced_as_advised(tmp_path):
+    with running(tmp_path, "--meta", 1, "--storage", 4, "--shards", 1, "--groups", 4) as instance:
+        state, content = instance.state, os.urandom(1 << 20)
+        (instance.mount / "file").write_bytes(content)
+        for verb in ("drain", "remove"):
+            cfs("node", verb, "storage4", "--dir", state / "admin")
+        instance.down()
+        shutil.rmtree(state / "storage2")
+        warnings = instance.up().stderr
+        assert "storage4 was removed" in warnings
+        assert processes.running(state / "storage4") is None
+        assert not (state / "storage2").exists()
+        assert (instance.mount / "file").read_bytes() == content
+        shutil.rmtree(state / "storage4")
+        (advice,) = re.findall("'cfs (node out .*?)'", warnings)
+        cfs(*advice.split())
+        instance.up()
+        assert processes.running(state / "storage2")
+        assert not (state / "storage4").exists()

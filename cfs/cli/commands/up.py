@@ -197,13 +197,14 @@ def up(
         _check_followed(state, follow)
     up_disks.remember(state, dealt)
     _note_state(state, is_new_secondary=not exists and follow is not None)
-    wanted = up_plan.save(state, *_counts(context, state, metas, storages, has_disks=bool(disks)))
+    counts = _counts(context, state, metas, storages, has_disks=bool(disks))
+    wanted = up_plan.save(state, counts.get("meta", 0), counts.get("storage", 0))
 
     def start() -> None:
-        present = up_plan.present(state, wanted)
+        present = up_plan.without_removed(state, up_plan.present(state, wanted))
         addresses = _addresses(state) if metrics else NoMetrics()
         since_ms, stopped = time.time_ns() // 1_000_000, list(_missing(state, present))
-        running = _start_cluster(state, wanted, present, addresses, exists=exists)
+        running = _start_cluster(state, wanted, present, addresses, counts, exists=exists)
         if follow is not None and is_restored:  # only the running node can rewrite its site link
             _check_followed(state, follow, wait_s=HEARTBEAT_WAIT_S)
         if not no_mount:
@@ -212,7 +213,9 @@ def up(
         status = _settled_status(state, stopped, since_ms)
         is_writable = status.health != "down" and not status.map.follows  # or the test would block
         test_result = smoke_test(mounted) if mounted and tried and is_writable else ""
-        warnings = unapplied_options(status.map, asked, shards, groups, level)
+        named = name if exists and _is_given(context, "name") else None
+        warnings = unapplied_options(status.map, asked, shards, groups, level, named)
+        warnings += up_plan.unapplied_counts(present, _given_counts(context))
         warnings += map(str, _missing(state, running).values())
         hints += addresses.write()
         _report(status, state, mounted, test_result, warnings, hints, key, as_json=as_json)
@@ -260,12 +263,17 @@ def _note_state(state: Path, *, is_new_secondary: bool) -> None:
 
 def _counts(
     context: typer.Context, state: Path, metas: int, storages: int, *, has_disks: bool
-) -> tuple[int, int]:
-    """Return the requested numbers of nodes. The defaults apply only to a cluster's first plan."""
-    if up_plan.exists(state):
-        metas = _explicit_count(context, "metas", metas)
-        storages = storages if has_disks else _explicit_count(context, "storages", storages)
-    return metas, storages
+) -> dict[str, int]:
+    """Return the requested numbers of nodes by role. The defaults apply only to the first plan."""
+    if not up_plan.exists(state):
+        return {"meta": metas, "storage": storages}
+    return _given_counts(context) | ({"storage": storages} if has_disks else {})
+
+
+def _given_counts(context: typer.Context) -> dict[str, int]:
+    """Return the numbers of nodes on the command line, by role."""
+    roles = (role for role in ("meta", "storage") if _is_given(context, f"{role}s"))
+    return {role: context.params[f"{role}s"] for role in roles}
 
 
 def _all_disks(
@@ -315,6 +323,7 @@ def _start_cluster(
     wanted: list[tuple[str, str]],
     present: list[tuple[str, str]],
     addresses: Addresses | NoMetrics,
+    counted: Collection[str],
     *,
     exists: bool,
 ) -> list[tuple[str, str]]:
@@ -329,14 +338,13 @@ def _start_cluster(
         members.create_admin(state / "meta1", state / "admin", "admin")
     new = [(role, name) for role, name in wanted if not (state / name / FILE_NAME).exists()]
     client = [] if (state / "client" / FILE_NAME).exists() else [("client", "client")]
-    joining = new + ([] if is_restored else client)
-    if joining:
+    if new or (client and not is_restored):
         _until_answering(state)
-    for node in joining:  # before the new processes keep the machine busy
-        if node not in new:
-            _join(state, *node)
-        elif not _add_node(state, *node):
-            new.remove(node)
+    if not is_restored:
+        new = up_plan.without_deleted(state, new, counted)
+    new = [node for node in new if _add_node(state, *node)]
+    if client and not is_restored:  # before the new processes keep the machine busy
+        _join(state, *client[0])
     for problem in _start_all(state, new, addresses).values():
         raise problem
     if is_restored and client:  # its revocation waits until the mirror has found its disks
@@ -455,6 +463,7 @@ def unapplied_options(
     shards: int | None,
     groups: int | None,
     level: int | None = None,
+    name: str | None = None,
 ) -> list[str]:
     """Return a warning for each `cfs up` option that cannot apply to an existing cluster."""
     warnings = []
@@ -479,6 +488,10 @@ def unapplied_options(
         warnings.append(
             f"the cluster keeps its feature level {cluster_map.level}; raise it with "
             "'cfs admin upgrade finish'"
+        )
+    if name is not None and name != cluster_map.name:
+        warnings.append(
+            f"the cluster keeps its name {cluster_map.name}; for a new one, choose another --state"
         )
     return warnings
 
@@ -566,11 +579,6 @@ def _check_no_mount(context: typer.Context) -> None:
 def _is_given(context: typer.Context, parameter: str) -> bool:
     source = context.get_parameter_source(parameter)
     return source is not None and source.name != "DEFAULT"
-
-
-def _explicit_count(context: typer.Context, parameter: str, count: int) -> int:
-    """Return a node count if it was given on the command line, and 0 if it is the default."""
-    return count if _is_given(context, parameter) else 0
 
 
 def _create(

@@ -52,6 +52,8 @@ def test_a_port_is_found_even_if_all_ports_are_ephemeral(tmp_path, monkeypatch):
         ((None, None, None), []),
         ((Profile(2, 1), 8, 128, 6), []),
         ((None, None, None, 3), ["the cluster keeps its feature level 6"]),
+        ((None, None, None, None, "local"), []),
+        ((None, None, None, None, "other"), ["the cluster keeps its name local"]),
         ((Profile(4, 2), None, None), ["the profile stays 2+1; change it with"]),
         (
             (None, 16, 1024),
@@ -61,7 +63,12 @@ def test_a_port_is_found_even_if_all_ports_are_ephemeral(tmp_path, monkeypatch):
 )
 def test_options_that_an_existing_cluster_cannot_apply_cause_warnings(wishes, expected):
     cluster_map = SimpleNamespace(
-        classes=(), profile=Profile(2, 1), shard_count=8, placement=[()] * 128, level=6
+        classes=(),
+        profile=Profile(2, 1),
+        shard_count=8,
+        placement=[()] * 128,
+        level=6,
+        name="local",
     )
     warnings = up.unapplied_options(cluster_map, *wishes)
     assert len(warnings) == len(expected)
@@ -490,3 +497,29 @@ def test_the_smb_password_is_printed_only_while_it_works(tmp_path, monkeypatch, 
     hint = up_smb.mount_hint(tmp_path, up.HOST, 445)
     assert ("password=secret" in hint) == ((user, share) == ("root", "cfs"))
     assert (tmp_path / up_smb.PASSWORD_FILE).exists() == (user == "root")
+
+
+@pytest.mark.parametrize(("count", "warnings"), [(-4, 1), (1, 1), (2, 0), (3, 0)])
+def test_a_count_below_the_existing_nodes_causes_a_warning(count, warnings):
+    nodes = [("meta", "meta1"), ("storage", "storage1"), ("storage", "storage2")]
+    assert len(up_plan.unapplied_counts(nodes, {"meta": 1, "storage": count})) == warnings
+
+
+@pytest.mark.parametrize(
+    ("metas", "counted", "expected"),
+    [
+        (3, [], ["storage2"]),
+        (1, [], ["meta4", "storage2"]),
+        (3, ["storage"], ["storage1", "storage2"]),
+    ],
+)
+def test_a_removed_node_returns_only_on_request_or_after_a_recovery(
+    tmp_path, monkeypatch, metas, counted, expected
+):
+    wanted = up_plan.save(tmp_path, 4, 2)
+    rows = [SimpleNamespace(role=r, name=n, is_meta_node=r == "meta") for r, n in wanted[:-1]]
+    reply = SimpleNamespace(certificates=rows, map=SimpleNamespace(nodes=rows[:metas]))
+    for call in ("call_admin", "fetch"):
+        monkeypatch.setattr(up_plan, call, lambda *_: reply)
+    assert [name for _, name in up_plan.without_deleted(tmp_path, wanted[3:], counted)] == expected
+    assert [name for _, name in up_plan.save(tmp_path, 0, 0)[3:]] == expected
