@@ -176,27 +176,20 @@ def up(
     protocols = up_gateway.protocols(nfs=nfs, smb=smb)
     turn = _take_turn(context, state)
     key, is_restored = up_key.requested(), _is_restored(state)
-    exists = _has_cluster(state) or is_restored
-    point = None if no_mount else mountpoint
-    disks = _all_disks(context, state, point, disks or [], disks_in)
-    if (disks or disks_in) and not _is_given(context, "storages"):  # one node of each kind
-        metas, storages = metas if _is_given(context, "metas") else 1, 1
+    exists, point = _has_cluster(state) or is_restored, None if no_mount else mountpoint
+    disks, metas, storages = _with_disks(context, state, point, disks or [], disks_in)
     dealt = up_disks.deal(state, disks, storages)
     places = storages if exists else up_disks.count_devices(dealt) or storages
     requested = parse_profile(profile) if profile else profile_for(places)
-    asked, mounted = requested if profile else None, None if no_mount else mountpoint.absolute()
     _check_outlets(context, state, point, s3)
     if not exists:
-        up_state.require_no_clash(state)
-        reinstall.require_unused(disks, state / "meta1")
-        up_disks.check_profile(dealt, requested, level)
+        _check_places(state, disks, dealt, requested, level)
         _check_counts(metas, storages, requested, places)
         chosen = _level(level, newest=newest_level, protocols=protocols)
         _create(state, requested, shards, groups, name, follow, chosen)
     elif follow is not None and not is_restored:
         _check_followed(state, follow)
-    up_disks.remember(state, dealt)
-    _note_state(state, is_new_secondary=not exists and follow is not None)
+    _note_state(state, dealt, is_new_secondary=not exists and follow is not None)
     counts = _counts(context, state, metas, storages, has_disks=bool(disks))
     wanted = up_plan.save(state, counts.get("meta", 0), counts.get("storage", 0))
 
@@ -211,14 +204,11 @@ def up(
             _mount(state, mountpoint, addresses)
         hints = _gateway(state, protocols, s3, addresses)
         status = _settled_status(state, stopped, since_ms)
-        is_writable = status.health != "down" and not status.map.follows  # or the test would block
-        test_result = smoke_test(mounted) if mounted and tried and is_writable else ""
-        named = name if exists and _is_given(context, "name") else None
-        warnings = unapplied_options(status.map, asked, shards, groups, level, named)
-        warnings += up_plan.unapplied_counts(present, _given_counts(context))
+        test_result = _test_mount(mountpoint, status) if point and tried else ""
+        warnings = _unapplied(context, status.map, present, exists=exists)
         warnings += map(str, _missing(state, running).values())
         hints += addresses.write()
-        _report(status, state, mounted, test_result, warnings, hints, key, as_json=as_json)
+        _report(status, state, point, test_result, warnings, hints, key, as_json=as_json)
         if status.health == "down" and not foreground:  # a container stays up for the repair
             raise _not_ready(state, "; ".join(status.summary))
         turn.close()  # --foreground keeps running
@@ -253,8 +243,9 @@ def _has_cluster(state: Path) -> bool:
     return (state / "admin" / FILE_NAME).exists()
 
 
-def _note_state(state: Path, *, is_new_secondary: bool) -> None:
-    """Remember the state directory, and whether its root directory is still to get its owner."""
+def _note_state(state: Path, dealt: up_disks.Dealt, *, is_new_secondary: bool) -> None:
+    """Remember the state directory, its disks, and whether its root is still to get its owner."""
+    up_disks.remember(state, dealt)
     is_secondary = is_new_secondary or (state / "meta1" / "site").exists()
     if os.geteuid() and _is_unstarted(state) and not is_secondary:
         (state / UNOWNED_FILE).touch()
@@ -276,23 +267,27 @@ def _given_counts(context: typer.Context) -> dict[str, int]:
     return {role: context.params[f"{role}s"] for role in roles}
 
 
-def _all_disks(
+def _with_disks(
     context: typer.Context,
     state: Path,
     mountpoint: Path | None,
     disks: list[Path],
     disks_in: Path | None,
-) -> list[Path]:
-    """Return the disks of `--disk` or `--disks-in`. Raises CfsError."""
+) -> tuple[list[Path], int, int]:
+    """Return all disks and the numbers of nodes; with disks, the default is one of each kind."""
+    metas, storages = context.params["metas"], context.params["storages"]
+    has_storages = _is_given(context, "storages")
     if disks_in is not None:
-        if disks or (_is_given(context, "storages") and context.params["storages"] != 1):
+        if disks or (has_storages and storages != 1):
             raise ConfigurationError(
                 "--disks-in names all disks of one storage node; omit --disk and --storage"
             )
         disks = up_disks.found_in(disks_in, state / "storage1", mountpoint)
     if mountpoint is not None:
         up_disks.require_outside(mountpoint, [state, *disks])
-    return disks
+    if has_storages or not (disks or disks_in):
+        return disks, metas, storages
+    return disks, metas if _is_given(context, "metas") else 1, 1
 
 
 def _is_restored(state: Path) -> bool:
@@ -330,10 +325,9 @@ def _start_cluster(
     """Start the present nodes, add the other wanted ones, and return all that have started."""
     failed = _start_all(state, present, addresses)
     is_restored = _is_restored(state)
-    for problem in failed.values():
-        if not exists or is_restored:
-            raise problem
-        typer.echo(f"! {problem}", err=True)
+    if failed and (not exists or is_restored):
+        raise next(iter(failed.values()))
+    _warn(failed.values())
     if is_restored:
         members.create_admin(state / "meta1", state / "admin", "admin")
     new = [(role, name) for role, name in wanted if not (state / name / FILE_NAME).exists()]
@@ -391,6 +385,11 @@ def _mount(state: Path, mountpoint: Path, addresses: Addresses | NoMetrics) -> N
         mount.start(mountpoint, state / "client", mount.View(), metrics=listen)
 
 
+def _test_mount(mountpoint: Path, status: Status) -> str:
+    """Run the smoke test, unless the cluster is read-only, or down so that it would block."""
+    return "" if status.health == "down" or status.map.follows else smoke_test(mountpoint)
+
+
 def _gateway(
     state: Path, protocols: list[str], s3: str, addresses: Addresses | NoMetrics
 ) -> list[str]:
@@ -425,6 +424,7 @@ def _report(
     as_json: bool,
 ) -> None:
     """Print the cluster status, the mount point and the smoke test result."""
+    mountpoint = mountpoint and mountpoint.absolute()
     if not as_json:
         show(status)
     if mountpoint and not up_gateway.s3_url(state):
@@ -455,6 +455,21 @@ def _report(
         trial=test_result,
         console=console,
     )
+
+
+def _unapplied(
+    context: typer.Context, cluster_map: ClusterMap, nodes: list[tuple[str, str]], *, exists: bool
+) -> list[str]:
+    """Return a warning for each option on the command line that has had no effect."""
+    given = context.params
+    profile = parse_profile(given["profile"]) if given["profile"] else None
+    name = given["name"] if exists and _is_given(context, "name") else None
+    return [
+        *unapplied_options(
+            cluster_map, profile, given["shards"], given["groups"], given["level"], name
+        ),
+        *up_plan.unapplied_counts(nodes, _given_counts(context)),
+    ]
 
 
 def unapplied_options(
@@ -505,6 +520,15 @@ def _level(level: int | None, *, newest: bool, protocols: list[str]) -> int | No
             f"--{protocols[0]} needs feature level {GATEWAYS_LEVEL} or higher: omit --level {level}"
         )
     return level or (levels.newest() if newest or protocols else None)
+
+
+def _check_places(
+    state: Path, disks: list[Path], dealt: up_disks.Dealt, profile: Profile, level: int | None
+) -> None:
+    """Raise CfsError unless the state directory and the disks can take a new cluster."""
+    up_state.require_no_clash(state)
+    reinstall.require_unused(disks, state / "meta1")
+    up_disks.check_profile(dealt, profile, level)
 
 
 def _check_counts(metas: int, storages: int, profile: Profile, places: int) -> None:
