@@ -4,6 +4,9 @@ VENV := .venv
 BIN := $(VENV)/bin
 STATE ?= .state
 MOUNT ?= mnt
+# The shell does not expand a quoted ~.
+STATE_PATH = $(patsubst ~/%,$(HOME)/%,$(STATE))
+MOUNT_PATH = $(patsubst ~/%,$(HOME)/%,$(MOUNT))
 UP_OPTIONS ?=
 HOURS ?= 2
 PACE ?= 1
@@ -62,10 +65,10 @@ $(VENV)/clients/.installed: tests/system/clients.lock
 	touch $@
 
 up: runtime
-	$(BIN)/cfs up --state $(STATE) --mount $(MOUNT) $(UP_OPTIONS)
+	$(BIN)/cfs up --state "$(STATE_PATH)" --mount "$(MOUNT_PATH)" $(UP_OPTIONS)
 
 down:
-	$(BIN)/cfs down --state $(STATE)
+	$(BIN)/cfs down --state "$(STATE_PATH)"
 
 # Two sites on this machine, and the roles there and back.
 sites: runtime
@@ -155,15 +158,15 @@ deploy-check:
 	sh deploy/aws/check.sh $(VENV)/tools/aws
 
 bench: setup
-	$(BIN)/python -m bench.run --state $(STATE) --mount $(MOUNT) $(BENCH_OPTIONS)
+	$(BIN)/python -m bench.run --state "$(STATE_PATH)" --mount "$(MOUNT_PATH)" $(BENCH_OPTIONS)
 
 bench-sharing: setup
-	$(BIN)/python -m bench.sharing --state $(STATE) --mounts 2 $(BENCH_OPTIONS)
-	$(BIN)/python -m bench.sharing --state $(STATE) --mounts 8 --systems cfs $(BENCH_OPTIONS)
+	$(BIN)/python -m bench.sharing --state "$(STATE_PATH)" --mounts 2 $(BENCH_OPTIONS)
+	$(BIN)/python -m bench.sharing --state "$(STATE_PATH)" --mounts 8 --systems cfs $(BENCH_OPTIONS)
 
 # S3 beside the last release and three other servers.
 bench-s3: minio seaweedfs garage
-	$(BIN)/python -m bench.s3 --state $(STATE) --systems cfs,release,minio,seaweedfs,garage $(BENCH_OPTIONS)
+	$(BIN)/python -m bench.s3 --state "$(STATE_PATH)" --systems cfs,release,minio,seaweedfs,garage $(BENCH_OPTIONS)
 
 # The rows of `make bench` with 1 ms between all machines.
 bench-network: setup
@@ -203,6 +206,6 @@ offers: $(VENV)/.installed
 	CFS_ADD_OFFERS=1 $(BIN)/pytest tests/contract/test_command_line.py tests/system/test_answers.py
 
 clean:
-	@if mountpoint -q $(MOUNT); then \
+	@if mountpoint -q "$(MOUNT_PATH)"; then \
 	  echo "$(MOUNT) is mounted: run 'make down' first, then 'make clean'" >&2; exit 1; fi
 	rm -rf $(VENV) cfs/fs/console/manual engine/target build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis

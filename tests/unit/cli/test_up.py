@@ -1,8 +1,10 @@
 import itertools
 import os
+import shlex
 import socket
 import subprocess
 import sys
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -523,3 +525,10 @@ def test_a_removed_node_returns_only_on_request_or_after_a_recovery(
         monkeypatch.setattr(up_plan, call, lambda *_: reply)
     assert [name for _, name in up_plan.without_deleted(tmp_path, wanted[3:], counted)] == expected
     assert [name for _, name in up_plan.save(tmp_path, 0, 0)[3:]] == expected
+
+
+@pytest.mark.parametrize(("state", "expected"), [("a b'c", "a b'c"), ("~/a b", "/home/ann/a b")])
+def test_make_passes_the_state_as_one_word(state, expected):
+    words = ["make", "-sn", "-C", Path(__file__).parents[3], "down", f"STATE={state}"]
+    shown = subprocess.check_output([*words, "HOME=/home/ann"], text=True)
+    assert shlex.split(shown)[-2:] == ["--state", expected]
