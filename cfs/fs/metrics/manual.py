@@ -57,6 +57,9 @@ On a single-machine cluster, two commands replace these steps:
     cfs up --metrics                                  # pass --metrics again at every restart
     prometheus --config.file=.state/prometheus.yml    # Debian: apt install prometheus
 
+If the state directory has a Prometheus file that you wrote or edited, `cfs up` keeps it and \
+writes its own to `.state/cfs-metrics`.
+
 A scrape takes milliseconds. Node metrics are up to 0.5 s old, and cluster-wide metrics up to 5 s.
 
 ## Health
