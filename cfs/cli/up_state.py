@@ -26,7 +26,6 @@ from cfs.fs.node import processes
 from cfs.fs.node.address import is_free
 from cfs.fs.node.configuration import FILE_NAME
 from cfs.fs.node.daemons import Daemon, all_daemons, is_connected, is_local, was_revived
-from cfs.fs.node.process import configuration_of
 
 CONSOLE = f"admin/{launcher.RUN_DIRECTORY}"
 TURN_S = 600.0
@@ -140,14 +139,9 @@ def ownership_warnings(state: Path) -> list[str]:
     else:
         return []
     down = f"sudo cfs down --state {quoted(state)}"
-    paths = " ".join(map(quoted, (*members, *_outside_disks(members))))
-    return [f"{problem}: {when} {down}; sudo chown -R {owner} {paths}"]
-
-
-def _outside_disks(members: list[Path]) -> Iterator[Path]:
-    for member in members:
-        with suppress(CfsError, OSError):  # the start of the node reports it
-            yield from filter(Path.is_absolute, map(Path, configuration_of(member).storage.disks))
+    # The user can rewrite cfs.toml, so root must not be told to transfer the paths in it.
+    chown = f"sudo chown -R {owner} {' '.join(map(quoted, members))}"
+    return [f"{problem}: {when} '{down}; {chown}', with each --disk added"]
 
 
 def _has_files_of_root(member: Path) -> bool:

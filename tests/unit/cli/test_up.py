@@ -319,12 +319,11 @@ def test_root_and_the_owner_are_told_how_to_return_the_files(tmp_path, monkeypat
     for name in ("admin", "storage1"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "cfs.toml").touch()
-    (tmp_path / "storage1/cfs.toml").write_text('[storage]\ndisks = ["/srv/a"]\n')
     os.chown(tmp_path, 1234, 1234)  # a cluster of root in a user's directory
     assert up_state.ownership_warnings(tmp_path) == []
     os.chown(tmp_path / "admin", 1234, 1234)
     (warning,) = up_state.ownership_warnings(tmp_path)
-    assert f"chown -R 1234 {tmp_path}/admin {tmp_path}/storage1 /srv/a" in warning
+    assert f"chown -R 1234 {tmp_path}/admin {tmp_path}/storage1'" in warning
     monkeypatch.setattr(os, "geteuid", lambda: 1234)
     monkeypatch.setattr(os, "access", lambda path, _: path.name != "map")
     assert up_state.ownership_warnings(tmp_path) == []
