@@ -120,9 +120,12 @@ def is_ready(status: Status, new: list[tuple[str, str]]) -> bool:
 def advice_for_lost(state: Path, role: str, name: str) -> str:
     """Return what to do about a node that the cluster still has, but whose directory is lost."""
     adopt = "; if its disks are elsewhere, name them with --disk" if role == "storage" else ""
+    names = (*_read(state), *(other for _, other in present(state, [])), name)
+    last = max(int(n) for n in re.findall(rf"\b{role}(\d+)\b", " ".join(names)))
     return (
-        f"{name} is not started, because {state / name} is lost: put it back{adopt}; or run "
-        f"'cfs node out {name} --dir {quoted(state / 'admin')}', and the next cfs up replaces it"
+        f"{name} is not started, because {state / name} is lost: put it back{adopt}; or replace "
+        f"the node: repeat cfs up with '--{role} {last + 1}', run 'cfs node out {name}', and "
+        f"after the rebuild 'cfs node remove {name}'"
     )
 
 

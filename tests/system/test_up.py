@@ -214,22 +214,22 @@ def test_the_s3_address_is_printed_only_while_the_mount_serves_it(cluster):
     assert "another program" not in done.stderr
 
 
-def test_a_removed_node_stays_away_and_a_lost_one_is_replaced_as_advised(tmp_path):
-    with running(tmp_path, "--meta", 1, "--storage", 4, "--shards", 1, "--groups", 4) as instance:
+def test_a_lost_node_is_replaced_as_advised_and_removed_nodes_stay_away(tmp_path):
+    with running(tmp_path, "--meta", 1, "--storage", 3, "--shards", 1, "--groups", 4) as instance:
         state, content = instance.state, os.urandom(1 << 20)
         (instance.mount / "file").write_bytes(content)
-        for verb in ("drain", "remove"):
-            cfs("node", verb, "storage4", "--dir", state / "admin")
-        instance.down()
-        shutil.rmtree(state / "storage2")
-        warnings = instance.up().stderr
-        assert "storage4 was removed" in warnings
-        assert processes.running(state / "storage4") is None
+        cfs("down", "--state", state)
+        lost = (state / "storage2").rename(tmp_path / "lost")
+        more, out, remove = map(str.split, re.findall("'(.*?)'", instance.up().stderr)[:3])
         assert not (state / "storage2").exists()
         assert (instance.mount / "file").read_bytes() == content
-        shutil.rmtree(state / "storage4")
-        (advice,) = re.findall("'cfs (node out .*?)'", warnings)
-        cfs(*advice.split())
-        instance.up()
-        assert processes.running(state / "storage2")
-        assert not (state / "storage4").exists()
+        instance.up(*more)
+        admin = ("--dir", state / "admin")
+        cfs(*out[1:], *admin)
+        until(lambda: not cfs(*remove[1:], *admin, check=False).returncode, seconds=90, what=remove)
+        assert "storage2 was removed" in instance.up().stderr
+        assert not (state / "storage2").exists()
+        lost.rename(state / "storage2")
+        assert "storage2 was removed" in instance.up().stderr
+        assert processes.running(state / "storage2") is None
+        assert instance.status()["health"] == "ok"
