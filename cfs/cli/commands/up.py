@@ -181,7 +181,7 @@ def up(
     dealt = up_disks.deal(state, disks, storages)
     places = storages if exists else up_disks.count_devices(dealt) or storages
     requested = parse_profile(profile) if profile else profile_for(places)
-    _check_outlets(context, state, point, s3)
+    _check_outlets(context, state, disks, point, s3)
     if not exists:
         _check_places(state, disks, dealt, requested, level)
         _check_counts(metas, storages, requested, places)
@@ -283,8 +283,6 @@ def _with_disks(
                 "--disks-in names all disks of one storage node; omit --disk and --storage"
             )
         disks = up_disks.found_in(disks_in, state / "storage1", mountpoint)
-    if mountpoint is not None:
-        up_disks.require_outside(mountpoint, [state, *disks])
     if has_storages or not (disks or disks_in):
         return disks, metas, storages
     return disks, metas if _is_given(context, "metas") else 1, 1
@@ -563,12 +561,15 @@ def _check_followed(state: Path, invitation: Path, *, wait_s: float = 0) -> None
         )
 
 
-def _check_outlets(context: typer.Context, state: Path, mountpoint: Path | None, s3: str) -> None:
+def _check_outlets(
+    context: typer.Context, state: Path, disks: list[Path], mountpoint: Path | None, s3: str
+) -> None:
     """Raise CfsError unless the cluster can be mounted and serve S3 as requested."""
     if mountpoint is None:
         _check_no_mount(context)
     else:
         _check_mount(state, mountpoint)
+        up_disks.require_outside(mountpoint, [state, *disks])
     up_gateway.check_s3(state, s3)
 
 

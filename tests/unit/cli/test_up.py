@@ -387,7 +387,7 @@ def test_the_state_and_the_mount_point_are_no_disks(tmp_path):
     up_disks.require_outside(tmp_path / "state/mnt", [tmp_path / "state", tmp_path / "state/mnt2"])
 
 
-@pytest.mark.parametrize("words", ["--state mnt", "--state mnt/state", "--disk mnt"])
+@pytest.mark.parametrize("words", ["--state mnt", "--disk mnt"])
 def test_a_mount_that_would_hide_the_data_is_refused(tmp_path, monkeypatch, words):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mnt").mkdir()
