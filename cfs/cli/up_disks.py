@@ -8,13 +8,18 @@ from collections.abc import Mapping, Sequence
 from contextlib import redirect_stdout
 from pathlib import Path
 
+import typer
+
 from cfs.cli.commands.add_disk import add_disk
 from cfs.core import levels
 from cfs.core.api.cluster import Profile
 from cfs.core.api.root import Status
-from cfs.core.errors import CfsError
+from cfs.core.errors import CfsError, Refused
 from cfs.core.place.replicas import mirror_copies, mirror_copies_wanted
 from cfs.fs.disk import media
+from cfs.fs.display.escaping import quoted
+from cfs.fs.gateway.fuse.mount_table import resolved
+from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node.configuration import FILE_NAME
 from cfs.fs.node.process import configuration_of
 from cfs.fs.node.quantity import ConfigurationError, profile_for
@@ -34,6 +39,18 @@ def deal(state: Path, disks: Sequence[Path], storages: int) -> Dealt:
     _require_distinct(disks)
     names = (f"storage{at + 1}" for at in range(storages))
     return {name: checked(disks[at::storages], state / name) for at, name in enumerate(names)}
+
+
+def remember(state: Path, dealt: Dealt) -> None:
+    """Note the disks of the nodes that have yet to join, in case this run is interrupted."""
+    for name, disks in dealt.items():
+        if not (directory := NodeDirectory(state / name)).exists():
+            directory.write_disks(list(disks))
+
+
+def remembered(storage: Path) -> tuple[Path, ...]:
+    """Return the disks that an earlier run has noted for a node. Raises ConfigurationError."""
+    return checked(NodeDirectory(storage).disks(), storage)
 
 
 def awaits_mirror(state: Path, status: Status) -> bool:
@@ -71,12 +88,18 @@ def checked(disks: Sequence[Path], storage: Path) -> tuple[Path, ...]:
     return paths
 
 
-def found_in(parent: Path, storage: Path) -> list[Path]:
-    """Return the subdirectories of `--disks-in`, and add the new ones to an existing node."""
+def found_in(parent: Path, storage: Path, mountpoint: Path | None = None) -> list[Path]:
+    """Return the subdirectories of `--disks-in`, and add the new ones to an existing node.
+
+    The state directory, its members and the mount point are no disks.
+    """
     if not parent.is_dir():
         raise ConfigurationError(f"--disks-in {parent} is no directory: create it")
+    members = (file.parent for file in storage.parent.glob(f"*/{FILE_NAME}"))
+    own = {resolved(path) for path in (storage.parent, storage, *members, mountpoint) if path}
     with os.scandir(parent.absolute()) as entries:
-        disks = sorted(Path(e) for e in entries if e.is_dir() and e.name != "lost+found")
+        others = (e for e in entries if e.name != "lost+found" and resolved(e.path) not in own)
+        disks = sorted(Path(e) for e in others if e.is_dir())
     if not disks and parent.is_mount():
         raise ConfigurationError(
             f"{parent} is a mount point without directories: mount each disk below it instead"
@@ -84,9 +107,33 @@ def found_in(parent: Path, storage: Path) -> list[Path]:
     if (storage / FILE_NAME).exists():
         for disk in _unconfigured(disks, storage):
             _require_usable(disk)
-            with redirect_stdout(sys.stderr):  # the output may be JSON
-                add_disk(storage, disk)
+            if not _add(storage, disk):
+                disks.remove(disk)
     return disks
+
+
+def require_outside(mountpoint: Path, paths: Sequence[Path]) -> None:
+    """Raise Refused if the mount would hide the state directory or a disk."""
+    for path in paths:
+        if Path(resolved(path)).is_relative_to(resolved(mountpoint)):
+            raise Refused(f"a mount at {mountpoint} would hide {path}; choose another --mount")
+
+
+def _add(storage: Path, disk: Path) -> bool:
+    """Add a disk to a node. Warn and return False if it is only a directory on a used one."""
+    try:
+        with redirect_stdout(sys.stderr):  # the output may be JSON
+            add_disk(storage, disk)
+    except Refused as error:
+        if error.detail.get("reason") != "unmounted":
+            raise
+        typer.echo(
+            f"! {quoted(disk)} is not used, because no further disk is mounted there: mount one, "
+            f"or run cfs node add-disk --dir {quoted(storage)} --disk {quoted(disk)} --unmounted",
+            err=True,
+        )
+        return False
+    return True
 
 
 def _unconfigured(disks: Sequence[Path], storage: Path) -> list[Path]:

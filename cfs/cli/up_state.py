@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -30,6 +31,12 @@ CONSOLE = f"admin/{launcher.RUN_DIRECTORY}"
 TURN_S = 600.0
 """How long to wait for another `cfs up`, whose own waits add up to several minutes."""
 _POLL_S = 0.1
+_MEMBER = re.compile(r"(meta|storage)\d+|client|gateway")
+_MEMBER_FILES = (
+    *(FILE_NAME, processes.PID_FILE, "map", "moves", "resolved", "access"),
+    *("disks", "disks.json", "ports.json", "s3"),
+)
+"""Files that a member replaces in its directory, and whose names a user may have chosen too."""
 
 
 @contextmanager
@@ -80,6 +87,12 @@ def require_no_original(state: Path) -> None:
             )
 
 
+def require_not_elsewhere(state: Path) -> None:
+    """Raise ProcessError if the cluster runs in another container, where its pids belong."""
+    for file in sorted(state.glob(f"*/{FILE_NAME}")):
+        processes.require_not_elsewhere(file.parent)
+
+
 def require_no_orphans(state: Path) -> None:
     """Raise Refused if processes have outlived their directories here; they still write there."""
     here = Path(resolved(state))
@@ -101,6 +114,42 @@ def require_no_orphans(state: Path) -> None:
             f"processes still run whose directories in {state} were removed or moved: if the state "
             f"was moved, run cfs down with its new path; otherwise run '{'; '.join(steps)}'"
         )
+
+
+def require_no_clash(state: Path) -> None:
+    """Raise Refused if a member of a new cluster would overwrite a file of the user."""
+    for directory in sorted(path for path in state.iterdir() if _MEMBER.fullmatch(path.name)):
+        if any(os.path.lexists(directory / mark) for mark in ("identity", "genesis")):
+            continue
+        for file in filter(os.path.lexists, (directory / name for name in _MEMBER_FILES)):
+            raise Refused(
+                f"the new cluster would overwrite {file}: move it away, or choose another --state"
+            )
+
+
+def ownership_warnings(state: Path) -> list[str]:
+    """Warn root that it starts a user's cluster, and that user of the files that root has left."""
+    members = [file.parent for file in sorted(state.glob(f"*/{FILE_NAME}"))]
+    owner = (state / "admin").stat().st_uid if state / "admin" in members else 0
+    if owner and not os.geteuid():
+        problem = f"the cluster belongs to user {owner}, who cannot read the files that root writes"
+        when = "before that user starts it again, run"
+    elif os.geteuid() and any(map(_has_files_of_root, members)):
+        problem, when, owner = f"root has left files in {state}", "run", os.geteuid()
+    else:
+        return []
+    down = f"sudo cfs down --state {quoted(state)}"
+    # The user can rewrite cfs.toml, so root must not be told to transfer the paths in it.
+    chown = f"sudo chown -R {owner} {' '.join(map(quoted, members))}"
+    return [f"{problem}: {when} '{down}; {chown}', with each --disk added"]
+
+
+def _has_files_of_root(member: Path) -> bool:
+    try:
+        closed = [path for path in member.iterdir() if not os.access(path, os.R_OK)]
+        return any(path.is_file() and not path.stat().st_uid for path in closed)
+    except OSError:  # the start of the node reports it
+        return False
 
 
 def _try_lock(state: Path) -> int | None:

@@ -20,7 +20,16 @@ from typing import TYPE_CHECKING, Annotated
 import trio
 import typer
 
-from cfs.cli import embedded_s3, reinstall, up_disks, up_foreground, up_gateway, up_key, up_state
+from cfs.cli import (
+    embedded_s3,
+    reinstall,
+    up_disks,
+    up_foreground,
+    up_gateway,
+    up_key,
+    up_plan,
+    up_state,
+)
 from cfs.cli.commands import cluster, members, mount
 from cfs.cli.commands.down import stop_cluster
 from cfs.cli.commands.status import fetch, show
@@ -30,32 +39,29 @@ from cfs.cli.mount_check import smoke_test
 from cfs.cli.output.report import Json, report
 from cfs.core import levels
 from cfs.core.api.admin import S3Secret
-from cfs.core.api.cluster import ClusterMap, Profile
+from cfs.core.api.cluster import ClusterMap, NodeState, Profile
 from cfs.core.api.gateways import GATEWAYS_LEVEL
 from cfs.core.api.root import Status
 from cfs.core.errors import CfsError, DeadlineExceeded, Refused
 from cfs.core.ids import ROOT_INO
 from cfs.fs.console import launcher
-from cfs.fs.disk.whole import write_whole
+from cfs.fs.disk.whole import remove_directory
 from cfs.fs.display.escaping import quoted
 from cfs.fs.gateway.fuse.mount_table import KIND, mount_at, resolved
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node import processes
-from cfs.fs.node.address import is_free
 from cfs.fs.node.configuration import FILE_NAME
 from cfs.fs.node.daemons import daemons, daemons_of, is_foreign, is_local, keeper_of, was_revived
 from cfs.fs.node.discovery import STATE, remember
 from cfs.fs.node.process import configuration_of
-from cfs.fs.node.quantity import ConfigurationError, parse_address, parse_profile, profile_for
+from cfs.fs.node.quantity import ConfigurationError, parse_profile, profile_for
 from cfs.fs.root.bootstrap import PLACEMENT_COUNT, SHARD_COUNT
 
 if TYPE_CHECKING:
     from cfs.cli.up_metrics import Addresses
 
 HOST = "127.0.0.1"
-PLANNED_FILE = "planned"
-"""File that lists the nodes requested of `cfs up`, so that a rerun creates only missing ones."""
-UNOWNED_FILE = "unowned"
+UNOWNED_FILE = "meta1/unowned"
 """Exists until the root directory of a new cluster belongs to the user who created it."""
 READY_S = 60.0
 SETTLE_S = 5.0
@@ -170,39 +176,41 @@ def up(
     protocols = up_gateway.protocols(nfs=nfs, smb=smb)
     turn = _take_turn(context, state)
     key, is_restored = up_key.requested(), _is_restored(state)
-    exists = _has_cluster(state) or is_restored
-    disks, metas, storages = _with_disks(context, state, disks or [], disks_in, metas, storages)
+    exists, point = _has_cluster(state) or is_restored, None if no_mount else mountpoint
+    disks, metas, storages = _with_disks(context, state, point, disks or [], disks_in)
     dealt = up_disks.deal(state, disks, storages)
     places = storages if exists else up_disks.count_devices(dealt) or storages
     requested = parse_profile(profile) if profile else profile_for(places)
-    asked, mounted = requested if profile else None, None if no_mount else mountpoint.absolute()
-    _check_outlets(context, state, None if no_mount else mountpoint, s3)
+    _check_outlets(context, state, disks, point, s3)
     if not exists:
-        reinstall.require_unused(disks, state / "meta1")
-        up_disks.check_profile(dealt, requested, level)
+        _check_places(state, disks, dealt, requested, level)
         _check_counts(metas, storages, requested, places)
         chosen = _level(level, newest=newest_level, protocols=protocols)
         _create(state, requested, shards, groups, name, follow, chosen)
     elif follow is not None and not is_restored:
         _check_followed(state, follow)
-    _note_state(state, is_new_secondary=not exists and follow is not None)
-    wanted = _plan(state, *_counts(context, state, metas, storages, has_disks=bool(disks)))
+    _note_state(state, dealt, is_new_secondary=not exists and follow is not None)
+    counts = _counts(context, state, metas, storages, has_disks=bool(disks))
+    wanted = up_plan.save(state, counts.get("meta", 0), counts.get("storage", 0))
 
     def start() -> None:
-        present, addresses = _present(state, wanted), _addresses(state) if metrics else NoMetrics()
+        present = up_plan.without_removed(state, up_plan.present(state, wanted))
+        addresses = _addresses(state) if metrics else NoMetrics()
         since_ms, stopped = time.time_ns() // 1_000_000, list(_missing(state, present))
-        running = _start_cluster(state, wanted, present, addresses, dealt, exists=exists)
+        running = _start_cluster(state, wanted, present, addresses, counts, exists=exists)
         if follow is not None and is_restored:  # only the running node can rewrite its site link
             _check_followed(state, follow, wait_s=HEARTBEAT_WAIT_S)
         if not no_mount:
             _mount(state, mountpoint, addresses)
         hints = _gateway(state, protocols, s3, addresses)
         status = _settled_status(state, stopped, since_ms)
-        test_result = smoke_test(mounted) if mounted and tried and not status.map.follows else ""
-        warnings = unapplied_options(status.map, asked, shards, groups, level)
+        test_result = _test_mount(mountpoint, status) if point and tried else ""
+        warnings = _unapplied(context, status.map, present, exists=exists)
         warnings += map(str, _missing(state, running).values())
         hints += addresses.write()
-        _report(status, state, mounted, test_result, warnings, hints, key, as_json=as_json)
+        _report(status, state, point, test_result, warnings, hints, key, as_json=as_json)
+        if status.health == "down" and not foreground:  # a container stays up for the repair
+            raise _not_ready(state, "; ".join(status.summary))
         turn.close()  # --foreground keeps running
 
     if foreground:
@@ -217,8 +225,15 @@ def _take_turn(context: typer.Context, state: Path) -> ExitStack:
     turn.enter_context(up_state.locked(state))
     processes.wait_for_ending(state)
     up_state.require_no_original(state)
+    up_state.require_not_elsewhere(state)
     up_state.require_no_orphans(state)
+    _warn(up_state.ownership_warnings(state))
     return turn
+
+
+def _warn(problems: Iterable[object]) -> None:
+    for problem in problems:
+        typer.echo(f"! {problem}", err=True)
 
 
 def _has_cluster(state: Path) -> bool:
@@ -228,8 +243,9 @@ def _has_cluster(state: Path) -> bool:
     return (state / "admin" / FILE_NAME).exists()
 
 
-def _note_state(state: Path, *, is_new_secondary: bool) -> None:
-    """Remember the state directory, and whether its root directory is still to get its owner."""
+def _note_state(state: Path, dealt: up_disks.Dealt, *, is_new_secondary: bool) -> None:
+    """Remember the state directory, its disks, and whether its root is still to get its owner."""
+    up_disks.remember(state, dealt)
     is_secondary = is_new_secondary or (state / "meta1" / "site").exists()
     if os.geteuid() and _is_unstarted(state) and not is_secondary:
         (state / UNOWNED_FILE).touch()
@@ -238,30 +254,35 @@ def _note_state(state: Path, *, is_new_secondary: bool) -> None:
 
 def _counts(
     context: typer.Context, state: Path, metas: int, storages: int, *, has_disks: bool
-) -> tuple[int, int]:
-    """Return the requested numbers of nodes. The defaults apply only to a cluster's first plan."""
-    if (state / PLANNED_FILE).exists() or any(state.glob(f"storage*/{FILE_NAME}")):
-        metas = _explicit_count(context, "metas", metas)
-        storages = storages if has_disks else _explicit_count(context, "storages", storages)
-    return metas, storages
+) -> dict[str, int]:
+    """Return the requested numbers of nodes by role. The defaults apply only to the first plan."""
+    if not up_plan.exists(state):
+        return {"meta": metas, "storage": storages}
+    return _given_counts(context) | ({"storage": storages} if has_disks else {})
+
+
+def _given_counts(context: typer.Context) -> dict[str, int]:
+    """Return the numbers of nodes on the command line, by role."""
+    roles = (role for role in ("meta", "storage") if _is_given(context, f"{role}s"))
+    return {role: context.params[f"{role}s"] for role in roles}
 
 
 def _with_disks(
     context: typer.Context,
     state: Path,
+    mountpoint: Path | None,
     disks: list[Path],
     disks_in: Path | None,
-    metas: int,
-    storages: int,
 ) -> tuple[list[Path], int, int]:
     """Return all disks and the numbers of nodes; with disks, the default is one of each kind."""
+    metas, storages = context.params["metas"], context.params["storages"]
     has_storages = _is_given(context, "storages")
     if disks_in is not None:
         if disks or (has_storages and storages != 1):
             raise ConfigurationError(
                 "--disks-in names all disks of one storage node; omit --disk and --storage"
             )
-        disks = up_disks.found_in(disks_in, state / "storage1")
+        disks = up_disks.found_in(disks_in, state / "storage1", mountpoint)
     if has_storages or not (disks or disks_in):
         return disks, metas, storages
     return disks, metas if _is_given(context, "metas") else 1, 1
@@ -295,26 +316,27 @@ def _start_cluster(
     wanted: list[tuple[str, str]],
     present: list[tuple[str, str]],
     addresses: Addresses | NoMetrics,
-    disks: up_disks.Dealt,
+    counted: Collection[str],
     *,
     exists: bool,
 ) -> list[tuple[str, str]]:
     """Start the present nodes, add the other wanted ones, and return all that have started."""
     failed = _start_all(state, present, addresses)
     is_restored = _is_restored(state)
-    for problem in failed.values():
-        if not exists or is_restored:
-            raise problem
-        typer.echo(f"! {problem}", err=True)
+    if failed and (not exists or is_restored):
+        raise next(iter(failed.values()))
+    _warn(failed.values())
     if is_restored:
         members.create_admin(state / "meta1", state / "admin", "admin")
     new = [(role, name) for role, name in wanted if not (state / name / FILE_NAME).exists()]
     client = [] if (state / "client" / FILE_NAME).exists() else [("client", "client")]
-    joining = new if is_restored else new + client
-    if joining:
+    if new or (client and not is_restored):
         _until_answering(state)
-    for role, node_name in joining:  # before the new processes keep the machine busy
-        _join(state, role, node_name, disks.get(node_name, ()))
+    if not is_restored:
+        new = up_plan.without_deleted(state, new, counted)
+    new = [node for node in new if _add_node(state, *node)]
+    if client and not is_restored:  # before the new processes keep the machine busy
+        _join(state, *client[0])
     for problem in _start_all(state, new, addresses).values():
         raise problem
     if is_restored and client:  # its revocation waits until the mirror has found its disks
@@ -324,6 +346,21 @@ def _start_cluster(
         trio.run(_own_root, state / "admin")
         (state / UNOWNED_FILE).unlink()
     return [node for node in present + new if node[1] not in failed]
+
+
+def _add_node(state: Path, role: str, name: str) -> bool:
+    """Join a node. Warn and return False if the cluster has it, but its directory is lost."""
+    directory, was_there = state / name, os.path.lexists(state / name)
+    try:
+        _join(state, role, name, up_disks.remembered(directory))
+    except Refused as error:
+        if error.detail.get("reason") != "name":
+            raise
+        if not was_there:  # it would be in the way of the original
+            remove_directory(directory)
+        _warn([up_plan.advice_for_lost(state, role, name)])
+        return False
+    return True
 
 
 async def _own_root(directory: Path) -> None:
@@ -344,6 +381,11 @@ def _mount(state: Path, mountpoint: Path, addresses: Addresses | NoMetrics) -> N
         listen = addresses.choose(["client"]).get("client", "")
         embedded_s3.prepare(state, HOST, free_port(_ports(state)))
         mount.start(mountpoint, state / "client", mount.View(), metrics=listen)
+
+
+def _test_mount(mountpoint: Path, status: Status) -> str:
+    """Run the smoke test, unless the cluster is read-only, or down so that it would block."""
+    return "" if status.health == "down" or status.map.follows else smoke_test(mountpoint)
 
 
 def _gateway(
@@ -380,12 +422,12 @@ def _report(
     as_json: bool,
 ) -> None:
     """Print the cluster status, the mount point and the smoke test result."""
+    mountpoint = mountpoint and mountpoint.absolute()
     if not as_json:
         show(status)
     if mountpoint and not up_gateway.s3_url(state):
         warnings = warnings + embedded_s3.warnings(state)
-    for line in warnings:
-        typer.echo(f"! {line}", err=True)
+    _warn(warnings + up_gateway.warnings(state))
     console = _console(state)
     url = up_gateway.s3_url(state) or embedded_s3.url(state)
     if key is not None and not url:
@@ -413,12 +455,28 @@ def _report(
     )
 
 
+def _unapplied(
+    context: typer.Context, cluster_map: ClusterMap, nodes: list[tuple[str, str]], *, exists: bool
+) -> list[str]:
+    """Return a warning for each option on the command line that has had no effect."""
+    given = context.params
+    profile = parse_profile(given["profile"]) if given["profile"] else None
+    name = given["name"] if exists and _is_given(context, "name") else None
+    return [
+        *unapplied_options(
+            cluster_map, profile, given["shards"], given["groups"], given["level"], name
+        ),
+        *up_plan.unapplied_counts(nodes, _given_counts(context)),
+    ]
+
+
 def unapplied_options(
     cluster_map: ClusterMap,
     profile: Profile | None,
     shards: int | None,
     groups: int | None,
     level: int | None = None,
+    name: str | None = None,
 ) -> list[str]:
     """Return a warning for each `cfs up` option that cannot apply to an existing cluster."""
     warnings = []
@@ -444,6 +502,10 @@ def unapplied_options(
             f"the cluster keeps its feature level {cluster_map.level}; raise it with "
             "'cfs admin upgrade finish'"
         )
+    if name is not None and name != cluster_map.name:
+        warnings.append(
+            f"the cluster keeps its name {cluster_map.name}; for a new one, choose another --state"
+        )
     return warnings
 
 
@@ -456,6 +518,15 @@ def _level(level: int | None, *, newest: bool, protocols: list[str]) -> int | No
             f"--{protocols[0]} needs feature level {GATEWAYS_LEVEL} or higher: omit --level {level}"
         )
     return level or (levels.newest() if newest or protocols else None)
+
+
+def _check_places(
+    state: Path, disks: list[Path], dealt: up_disks.Dealt, profile: Profile, level: int | None
+) -> None:
+    """Raise CfsError unless the state directory and the disks can take a new cluster."""
+    up_state.require_no_clash(state)
+    reinstall.require_unused(disks, state / "meta1")
+    up_disks.check_profile(dealt, profile, level)
 
 
 def _check_counts(metas: int, storages: int, profile: Profile, places: int) -> None:
@@ -490,13 +561,16 @@ def _check_followed(state: Path, invitation: Path, *, wait_s: float = 0) -> None
         )
 
 
-def _check_outlets(context: typer.Context, state: Path, mountpoint: Path | None, s3: str) -> None:
+def _check_outlets(
+    context: typer.Context, state: Path, disks: list[Path], mountpoint: Path | None, s3: str
+) -> None:
     """Raise CfsError unless the cluster can be mounted and serve S3 as requested."""
     if mountpoint is None:
         _check_no_mount(context)
     else:
         _check_mount(state, mountpoint)
-    _check_s3(state, s3)
+        up_disks.require_outside(mountpoint, [state, *disks])
+    up_gateway.check_s3(state, s3)
 
 
 def _check_mount(state: Path, mountpoint: Path) -> None:
@@ -527,53 +601,9 @@ def _check_no_mount(context: typer.Context) -> None:
         raise ConfigurationError("--mount and --trial contradict --no-mount; omit one of them")
 
 
-def _check_s3(state: Path, listen: str) -> None:
-    """Raise CfsError unless the gateway can listen at an address, or has its port already."""
-    if not listen:
-        return
-    address = parse_address(listen)
-    running = processes.running(state / up_gateway.NAME) is not None
-    if not is_free(address) and not (
-        running and up_gateway.s3_url(state).endswith(f":{address[1]}")
-    ):
-        raise Refused(f"S3 cannot be served at {listen}; choose a free port of this machine")
-
-
 def _is_given(context: typer.Context, parameter: str) -> bool:
     source = context.get_parameter_source(parameter)
     return source is not None and source.name != "DEFAULT"
-
-
-def _explicit_count(context: typer.Context, parameter: str, count: int) -> int:
-    """Return a node count if it was given on the command line, and 0 if it is the default."""
-    return count if _is_given(context, parameter) else 0
-
-
-def _plan(state: Path, metas: int, storages: int) -> list[tuple[str, str]]:
-    """Save and return the role and name of each node that `cfs up` should run.
-
-    A count of 0 keeps the nodes saved earlier for that role.
-    """
-    file = state / PLANNED_FILE
-    before = file.read_text().split() if file.exists() else []
-    wanted: list[tuple[str, str]] = []
-    for role, count in (("meta", metas), ("storage", storages)):
-        names = [f"{role}{i + 1}" for i in range(count)]
-        wanted += [(role, name) for name in names or before if name.startswith(role)]
-    if (names := [name for _, name in wanted]) != before:
-        write_whole(file, "".join(f"{name}\n" for name in names).encode(), mode=0o644)
-    return wanted
-
-
-def _present(state: Path, wanted: list[tuple[str, str]]) -> list[tuple[str, str]]:
-    """List the nodes that exist in a `cfs up` state directory, requested this time or not."""
-    existing = {p.parent.name for p in state.glob(f"*/{FILE_NAME}")}
-    names = [n for n in wanted if n[1] in existing]
-    for name in sorted(existing):
-        role = name.rstrip("0123456789")
-        if role in ("meta", "storage") and (role, name) not in names:
-            names.append((role, name))
-    return names
 
 
 def _create(
@@ -681,17 +711,18 @@ def _missing(state: Path, nodes: list[tuple[str, str]]) -> dict[str, processes.P
 def _until_answering(state: Path) -> None:
     """Wait up to `READY_S` for a leader, which on a slow machine outlasts a request's timeout."""
     deadline = time.monotonic() + READY_S
-    while time.monotonic() < deadline and any(map(processes.running, state.glob("meta*"))):
+    while time.monotonic() < deadline:
         with suppress(CfsError):
             fetch(state / "admin", timeout_s=5)
             return
+        _require_any_running(state, "meta")
         time.sleep(0.2)
 
 
 def _until_ready(state: Path, new: list[tuple[str, str]]) -> None:
-    """Wait until the cluster is available, or fully healthy if nodes were just created.
+    """Wait until the cluster is ready, as `up_plan.is_ready` defines it.
 
-    Raises ProcessError if a new node exits.
+    Raises ProcessError if a new node exits, and DeadlineExceeded.
     """
     deadline = time.monotonic() + READY_S
     problem = "no response"
@@ -701,21 +732,36 @@ def _until_ready(state: Path, new: list[tuple[str, str]]) -> None:
         try:
             status = fetch(state / "admin", timeout_s=5)
         except CfsError as error:
+            _require_any_running(state, "meta")
             problem = str(error)
             continue
-        if status.health == "ok" or (not new and status.health != "down"):
+        if up_plan.is_ready(status, new):
             return
+        if status.health == "down":
+            _require_any_running(state, "storage")
         problem = "; ".join(status.summary)
         time.sleep(0.2)
-    raise DeadlineExceeded(f"the cluster is not ready: {problem}; see {state}/*/log")
+    raise _not_ready(state, problem)
+
+
+def _require_any_running(state: Path, role: str) -> None:
+    """Raise DeadlineExceeded with the reasons if all nodes of a role have exited."""
+    nodes = [node for node in up_plan.present(state, []) if node[0] == role]
+    if nodes and len(ended := _missing(state, nodes)) == len(nodes):
+        raise _not_ready(state, "; ".join(map(str, ended.values())))
+
+
+def _not_ready(state: Path, problem: str) -> DeadlineExceeded:
+    return DeadlineExceeded(f"the cluster is not ready: {problem}; see {state}/*/log")
 
 
 def _settled_status(state: Path, started: Collection[str], since_ms: int) -> Status:
     """Return the cluster status once it is healthy, or after a timeout (`SETTLE_S`).
 
-    First waits for each `started` node to exit or send a heartbeat, because the cluster briefly
-    counts the last heartbeat of a node's previous process as a sign of life. It also waits for the
-    copies of the metadata mirror, unless the status says why there are none.
+    First waits for each `started` node to send a heartbeat or be marked down, because the cluster
+    briefly counts the last heartbeat of a node's previous process as a sign of life. It also waits
+    for the copies of the metadata mirror, unless the status says why there are none, and while the
+    cluster is down although all these nodes run.
     """
     began = time.monotonic()
     while True:
@@ -726,7 +772,10 @@ def _settled_status(state: Path, started: Collection[str], since_ms: int) -> Sta
                 raise
             continue
         heard = {n.name for n in status.nodes if n.heartbeat and n.heartbeat.started_ms >= since_ms}
-        awaited = any(name not in heard and processes.running(state / name) for name in started)
+        serving = {n.name for n in status.nodes if n.state == NodeState.IN}
+        alive = {name for name in started if processes.running(state / name)}
+        awaited = any(name not in heard and name in alive | serving for name in started)
+        awaited |= status.health == "down" and len(alive) == len(started)
         if not awaited and "mirror_missing" not in status.problem_kinds:
             awaited = up_disks.awaits_mirror(state, status)
         if status.health == "ok" and not awaited:

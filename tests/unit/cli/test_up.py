@@ -1,8 +1,10 @@
 import itertools
 import os
+import shlex
 import socket
 import subprocess
 import sys
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -10,10 +12,10 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from cfs.cli import up_state
-from cfs.cli.commands import up
+from cfs.cli import up_disks, up_gateway, up_metrics, up_plan, up_smb, up_state
+from cfs.cli.commands import add_disk, up
 from cfs.core.api.cluster import Profile
-from cfs.core.errors import Refused
+from cfs.core.errors import DeadlineExceeded, Refused
 from cfs.fs.node.processes import ProcessError
 
 
@@ -52,6 +54,8 @@ def test_a_port_is_found_even_if_all_ports_are_ephemeral(tmp_path, monkeypatch):
         ((None, None, None), []),
         ((Profile(2, 1), 8, 128, 6), []),
         ((None, None, None, 3), ["the cluster keeps its feature level 6"]),
+        ((None, None, None, None, "local"), []),
+        ((None, None, None, None, "other"), ["the cluster keeps its name local"]),
         ((Profile(4, 2), None, None), ["the profile stays 2+1; change it with"]),
         (
             (None, 16, 1024),
@@ -61,7 +65,12 @@ def test_a_port_is_found_even_if_all_ports_are_ephemeral(tmp_path, monkeypatch):
 )
 def test_options_that_an_existing_cluster_cannot_apply_cause_warnings(wishes, expected):
     cluster_map = SimpleNamespace(
-        classes=(), profile=Profile(2, 1), shard_count=8, placement=[()] * 128, level=6
+        classes=(),
+        profile=Profile(2, 1),
+        shard_count=8,
+        placement=[()] * 128,
+        level=6,
+        name="local",
     )
     warnings = up.unapplied_options(cluster_map, *wishes)
     assert len(warnings) == len(expected)
@@ -136,11 +145,11 @@ def test_follow_is_checked_once_a_restored_node_has_rewritten_its_site_link(
 
 
 def test_a_run_without_counts_keeps_the_planned_nodes(tmp_path):
-    assert up._plan(tmp_path, 0, 0) == []
-    planned = up._plan(tmp_path, 1, 2)
+    assert up_plan.save(tmp_path, 0, 0) == []
+    planned = up_plan.save(tmp_path, 1, 2)
     assert planned == [("meta", "meta1"), ("storage", "storage1"), ("storage", "storage2")]
-    assert up._plan(tmp_path, 0, 0) == planned
-    assert up._plan(tmp_path, 0, 3) == [*planned, ("storage", "storage3")]
+    assert up_plan.save(tmp_path, 0, 0) == planned
+    assert up_plan.save(tmp_path, 0, 3) == [*planned, ("storage", "storage3")]
 
 
 SIGNALLED = """
@@ -195,13 +204,14 @@ def test_the_mount_of_another_cluster_is_refused(tmp_path, monkeypatch):
         up._check_mount(tmp_path / "state", tmp_path / "mnt")
 
 
-def invoke(state, monkeypatch):
+def invoke(state, monkeypatch, *words):
     """Run `cfs up` until it would start the nodes, and return the exception that has ended it."""
     monkeypatch.setattr(up, "remember", lambda _: None)
     monkeypatch.setattr(up, "_start_cluster", Mock(side_effect=ProcessError("starting")))
     app = typer.Typer()
     app.command()(up.up)
-    return CliRunner().invoke(app, ["--state", str(state), "--no-mount", "--groups", "4"]).exception
+    words = ["--state", state, "--no-mount", "--groups", 4, *words]
+    return CliRunner().invoke(app, list(map(str, words))).exception
 
 
 @pytest.mark.parametrize(
@@ -254,3 +264,270 @@ def test_another_program_at_the_saved_s3_address_is_not_taken_for_the_gateway(
         up.up_gateway.start(tmp_path, [], "", up.free_port, "")
     with pytest.raises(ProcessError, match="starting"):
         up.up_gateway.start(tmp_path, [], "", up.free_port, "")
+
+
+@pytest.mark.parametrize("text", ["my plans\n", ""])
+def test_the_files_of_the_user_in_the_state_directory_are_kept(tmp_path, monkeypatch, text):
+    (tmp_path / "client").mkdir()
+    files = [tmp_path / name for name in ("planned", "unowned", "client/notes.txt")]
+    for file in files:
+        file.write_text(text)
+    assert str(invoke(tmp_path, monkeypatch, "--meta", 1)) == "starting"
+    assert not (tmp_path / up.UNOWNED_FILE).exists() or os.geteuid()
+    assert len(up_plan.save(tmp_path, 0, 0)) == 4
+    assert [file.read_text() for file in files] == [text] * 3
+
+
+def test_a_file_that_a_new_member_would_replace_is_refused(tmp_path, monkeypatch):
+    (tmp_path / "client").mkdir()
+    (tmp_path / "client/map").write_text("mine")
+    assert "would overwrite" in str(invoke(tmp_path, monkeypatch))
+    assert [path.name for path in tmp_path.iterdir()] == ["client"]
+
+
+def write_metrics(state):
+    """Write the Prometheus files; return the configuration's path and a node's address."""
+    (state / "meta1").mkdir(exist_ok=True)
+    (state / "meta1/cfs.toml").touch()
+    addresses = up_metrics.Addresses(state, up.free_port)
+    chosen = addresses.choose(["meta1"])
+    return addresses.write()[0].partition("=")[2], chosen
+
+
+@pytest.mark.parametrize("is_edit", [False, True])
+@pytest.mark.parametrize("name", [up_metrics.CONFIGURATION, up_metrics.RULES, up_metrics.TARGETS])
+def test_the_prometheus_files_of_the_user_are_kept(tmp_path, name, is_edit):
+    if is_edit:
+        write_metrics(tmp_path)
+    (tmp_path / name).write_text("mine")
+    first = write_metrics(tmp_path)
+    assert first[0] == str(tmp_path / "cfs-metrics/prometheus.yml")
+    assert write_metrics(tmp_path) == first
+    assert (tmp_path / name).read_text() == "mine"
+
+
+def test_the_prometheus_files_of_an_earlier_release_are_renewed_in_place(tmp_path):
+    first, rules = write_metrics(tmp_path), tmp_path / up_metrics.RULES
+    current = rules.read_text()
+    rules.write_text(current.splitlines()[0])
+    assert write_metrics(tmp_path) == first
+    assert (first[0], rules.read_text()) == (str(tmp_path / "prometheus.yml"), current)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_root_and_the_owner_are_told_how_to_return_the_files(tmp_path, monkeypatch):
+    for name in ("admin", "storage1"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "cfs.toml").touch()
+    os.chown(tmp_path, 1234, 1234)  # a cluster of root in a user's directory
+    assert up_state.ownership_warnings(tmp_path) == []
+    os.chown(tmp_path / "admin", 1234, 1234)
+    (warning,) = up_state.ownership_warnings(tmp_path)
+    assert f"chown -R 1234 {tmp_path}/admin {tmp_path}/storage1'" in warning
+    monkeypatch.setattr(os, "geteuid", lambda: 1234)
+    monkeypatch.setattr(os, "access", lambda path, _: path.name != "map")
+    assert up_state.ownership_warnings(tmp_path) == []
+    (tmp_path / "storage1/map").touch()
+    assert "root has left files" in up_state.ownership_warnings(tmp_path)[0]
+
+
+def status_of(health, **states):
+    nodes = [SimpleNamespace(name=n, state=state, heartbeat=None) for n, state in states.items()]
+    return SimpleNamespace(health=health, nodes=nodes, problem_kinds=(), summary=("no storage",))
+
+
+@pytest.mark.parametrize(
+    ("health", "old", "new", "expected"),
+    [
+        ("ok", "in", "in", True),
+        ("degraded", "in", "in", False),
+        ("degraded", "in", "down", False),
+        ("degraded", "down", "joining", False),
+        ("degraded", "down", "in", True),
+        ("degraded", "out", "in", True),
+        ("down", "down", "in", False),
+    ],
+)
+def test_a_new_node_does_not_wait_for_the_repair_of_a_failed_one(health, old, new, expected):
+    status = status_of(health, storage1=old, storage2=new)
+    assert up_plan.is_ready(status, [("storage", "storage2")]) == expected
+    assert up_plan.is_ready(status, []) == (health != "down")
+
+
+def test_only_a_taken_name_means_a_lost_directory(tmp_path, monkeypatch):
+    monkeypatch.setattr(up, "_join", Mock(side_effect=Refused("foreign disk")))
+    with pytest.raises(Refused, match="foreign disk"):
+        up._add_node(tmp_path, "storage", "storage1")
+    (tmp_path / "storage1/disk").mkdir(parents=True)
+    monkeypatch.setattr(up, "_join", Mock(side_effect=Refused("taken", reason="name")))
+    assert not up._add_node(tmp_path, "storage", "storage1")
+    assert (tmp_path / "storage1/disk").exists()
+
+
+def test_the_disks_of_an_interrupted_first_run_are_used_by_the_next(tmp_path, monkeypatch):
+    state, join = tmp_path / "state", Mock()
+    monkeypatch.setattr(up, "_join", join)
+    for disk in (tmp_path / "a", tmp_path / "b"):  # the last command counts
+        disk.mkdir()
+        assert str(invoke(state, monkeypatch, "--disk", disk)) == "starting"
+        assert str(invoke(state, monkeypatch)) == "starting"
+        up._add_node(state, "storage", "storage1")
+        join.assert_called_with(state, "storage", "storage1", (disk,))
+    up._add_node(state, "storage", "storage2")
+    join.assert_called_with(state, "storage", "storage2", ())
+
+
+def test_the_state_and_the_mount_point_are_no_disks(tmp_path):
+    for name in ("a", "b", "mnt", "state"):
+        (tmp_path / name).mkdir()
+    found = up_disks.found_in(tmp_path, tmp_path / "state/storage1", tmp_path / "mnt")
+    assert [disk.name for disk in found] == ["a", "b"]
+    found = up_disks.found_in(tmp_path, tmp_path / "a/state/storage1", tmp_path / "b/mnt")
+    assert len(found) == 4
+    up_disks.require_outside(tmp_path / "state/mnt", [tmp_path / "state", tmp_path / "state/mnt2"])
+
+
+@pytest.mark.parametrize("words", ["--state mnt", "--disk mnt"])
+def test_a_mount_that_would_hide_the_data_is_refused(tmp_path, monkeypatch, words):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "mnt").mkdir()
+    app = typer.Typer()
+    app.command()(up.up)
+    assert "would hide" in str(CliRunner().invoke(app, words.split()).exception)
+    assert list(tmp_path.rglob("*")) == [tmp_path / "mnt"]
+
+
+def test_a_new_plain_directory_among_the_disks_is_skipped(tmp_path, monkeypatch, capsys):
+    def check(storage, disk):
+        add_disk._check_new(disk, [], storage, unmounted=False)
+
+    storage, new = tmp_path / "storage1", tmp_path / "disks/new"
+    for path in (storage, new):
+        path.mkdir(parents=True)
+    (storage / "cfs.toml").touch()
+    monkeypatch.setattr(up_disks, "add_disk", check)
+    assert up_disks.found_in(new.parent, storage) == []
+    assert f"add-disk --dir {storage} --disk {new} --unmounted" in capsys.readouterr().err
+    monkeypatch.setattr(up_disks, "add_disk", Mock(side_effect=Refused("foreign disk")))
+    with pytest.raises(Refused, match="foreign disk"):
+        up_disks.found_in(new.parent, storage)
+
+
+def test_the_port_of_the_running_gateway_does_not_excuse_a_foreign_address(tmp_path):
+    (tmp_path / "gateway").mkdir()
+    up.processes.claim(tmp_path / "gateway")
+    with socket.create_server((up.HOST, 0)) as gateway:
+        port = gateway.getsockname()[1]
+        (tmp_path / "gateway/s3").write_text(f"{up.HOST}:{port}\n")
+        for host in (up.HOST, ""):
+            up_gateway.check_s3(tmp_path, f"{host}:{port}")
+        with pytest.raises(Refused, match="an address of this machine"):
+            up_gateway.check_s3(tmp_path, f"192.0.2.1:{port}")
+
+
+@pytest.mark.parametrize(
+    ("listen", "count"), [(":9000", 1), ("[::]:9000", 1), ("127.0.0.1:9000", 0), ("", 0)]
+)
+def test_s3_on_all_addresses_is_reported(tmp_path, listen, count):
+    (tmp_path / "gateway").mkdir()
+    (tmp_path / "gateway/s3").write_text(listen)
+    assert len(up_gateway.warnings(tmp_path)) == count
+
+
+@pytest.mark.parametrize(
+    ("name", "answer"),
+    [("meta1", DeadlineExceeded("check the network")), ("storage1", status_of("down"))],
+)
+def test_the_wait_ends_with_the_reason_once_all_nodes_of_a_role_have_exited(
+    tmp_path, monkeypatch, name, answer
+):
+    (tmp_path / name / "log").mkdir(parents=True)
+    (tmp_path / name / "cfs.toml").touch()
+    (tmp_path / name / up.OUTPUT_FILE).write_text("cfs: the reason\n")
+    monkeypatch.setattr(up, "fetch", Mock(side_effect=[answer, answer, status_of("ok")]))
+    with pytest.raises(DeadlineExceeded, match=f"{name} is not running.*the reason"):
+        up._until_ready(tmp_path, [])
+    up.processes.claim(tmp_path / name)
+    up._until_ready(tmp_path, [])
+
+
+def test_the_status_is_not_settled_while_it_counts_an_exited_node(tmp_path, monkeypatch):
+    answers = [status_of("ok", storage1="in"), status_of("down", storage1="down")]
+    monkeypatch.setattr(up, "fetch", Mock(side_effect=answers))
+    monkeypatch.setattr(up, "SETTLE_S", 0)
+    monkeypatch.setattr(up_disks, "awaits_mirror", lambda *_: False)
+    assert up._settled_status(tmp_path, ["storage1"], 0).health == "down"
+
+
+@pytest.mark.parametrize("health", ["down", "degraded"])
+def test_a_cluster_that_is_down_is_not_tested_and_fails_the_command(tmp_path, monkeypatch, health):
+    status, steps = status_of(health), Mock()
+    status.map = SimpleNamespace(follows="")
+    for step in ("remember", "_mount", "_report", "smoke_test"):
+        monkeypatch.setattr(up, step, getattr(steps, step))
+    for step in ("_start_cluster", "unapplied_options"):
+        monkeypatch.setattr(up, step, lambda *_, **__: [])
+    monkeypatch.setattr(up, "_settled_status", lambda *_: status)
+    app = typer.Typer()
+    app.command()(up.up)
+    done = CliRunner().invoke(app, ["--state", f"{tmp_path}/s", "--mount", f"{tmp_path}/m"])
+    assert steps._report.called
+    assert steps.smoke_test.called == (done.exception is None) == (health != "down")
+
+
+@pytest.mark.parametrize(
+    ("path", "network", "expected"),
+    [("/", "127.0.0.0/8", True), ("/", "::/0", False), ("/a", "127.0.0.1/32", False)],
+)
+def test_the_nfs_command_is_printed_only_for_an_export(
+    tmp_path, monkeypatch, path, network, expected
+):
+    reply = SimpleNamespace(exports=[SimpleNamespace(path=path, network=network)])
+    monkeypatch.setattr(up_gateway, "call_admin", lambda *_: reply)
+    assert ("sudo mount" in up_gateway._nfs_hint(tmp_path, 2049)) == expected
+
+
+@pytest.mark.parametrize(("user", "share"), [("root", "cfs"), ("ann", "cfs"), ("root", "other")])
+def test_the_smb_password_is_printed_only_while_it_works(tmp_path, monkeypatch, user, share):
+    (tmp_path / "admin").mkdir()
+    (tmp_path / up_smb.PASSWORD_FILE).write_text("secret")
+    reply = SimpleNamespace(
+        users=[SimpleNamespace(name=user)], shares=[SimpleNamespace(name=share)]
+    )
+    monkeypatch.setattr(up_smb, "call_admin", lambda *_: reply)
+    hint = up_smb.mount_hint(tmp_path, up.HOST, 445)
+    assert ("password=secret" in hint) == ((user, share) == ("root", "cfs"))
+    assert (tmp_path / up_smb.PASSWORD_FILE).exists() == (user == "root")
+
+
+@pytest.mark.parametrize(("count", "warnings"), [(-4, 1), (1, 1), (2, 0), (3, 0)])
+def test_a_count_below_the_existing_nodes_causes_a_warning(count, warnings):
+    nodes = [("meta", "meta1"), ("storage", "storage1"), ("storage", "storage2")]
+    assert len(up_plan.unapplied_counts(nodes, {"meta": 1, "storage": count})) == warnings
+
+
+@pytest.mark.parametrize(
+    ("metas", "counted", "expected"),
+    [
+        (3, [], ["storage2"]),
+        (1, [], ["meta4", "storage2"]),
+        (3, ["storage"], ["storage1", "storage2"]),
+    ],
+)
+def test_a_removed_node_returns_only_on_request_or_after_a_recovery(
+    tmp_path, monkeypatch, metas, counted, expected
+):
+    wanted = up_plan.save(tmp_path, 4, 2)
+    rows = [SimpleNamespace(role=r, name=n, is_meta_node=r == "meta") for r, n in wanted[:-1]]
+    reply = SimpleNamespace(certificates=rows, map=SimpleNamespace(nodes=rows[:metas]))
+    for call in ("call_admin", "fetch"):
+        monkeypatch.setattr(up_plan, call, lambda *_: reply)
+    assert [name for _, name in up_plan.without_deleted(tmp_path, wanted[3:], counted)] == expected
+    assert [name for _, name in up_plan.save(tmp_path, 0, 0)[3:]] == expected
+
+
+@pytest.mark.parametrize(("state", "expected"), [("a b'c", "a b'c"), ("~/a b", "/home/ann/a b")])
+def test_make_passes_the_state_as_one_word(state, expected):
+    words = ["make", "-sn", "-C", Path(__file__).parents[3], "down", f"STATE={state}"]
+    shown = subprocess.check_output([*words, "HOME=/home/ann"], text=True)
+    assert shlex.split(shown)[-2:] == ["--state", expected]
