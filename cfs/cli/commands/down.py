@@ -62,6 +62,7 @@ def down(
         stop_cluster(state, as_json=as_json)
         return
     with up_state.locked(state):
+        up_state.require_not_elsewhere(state)
         stop_cluster(state, as_json=as_json)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
@@ -98,6 +99,14 @@ def test_a_path_without_a_cluster_and_a_remaining_mount_are_named(tmp_path, monk
     monkeypatch.setattr(command, "_mountpoint", lambda _client: tmp_path / "second")
     command.down(tmp_path)
     assert "second is still mounted" in capsys.readouterr().err
+
+
+def test_a_cluster_in_another_container_is_not_called_stopped(tmp_path):
+    with (client_in(tmp_path) / processes.PID_FILE).open() as claimed:
+        fcntl.flock(claimed, fcntl.LOCK_EX)
+        with pytest.raises(CfsError, match="another container"):
+            command.down(tmp_path)
+    command.down(tmp_path)
 
 
 def test_a_start_in_progress_comes_first(tmp_path, monkeypatch):
