@@ -112,6 +112,16 @@ def found_in(parent: Path, storage: Path, mountpoint: Path | None = None) -> lis
     return disks
 
 
+def require_apart(state: Path, disks: Sequence[Path]) -> None:
+    """Raise Refused if the master key would be on one of several disks, and fail with it."""
+    for disk in disks if len(disks) > 1 else ():
+        if Path(resolved(state)).is_relative_to(resolved(disk)):
+            raise Refused(
+                f"{state} would hold the master key on the data disk {disk}: choose a --state on "
+                "the system disk"
+            )
+
+
 def require_outside(mountpoint: Path, paths: Sequence[Path]) -> None:
     """Raise Refused if the mount would hide the state directory or a disk."""
     for path in paths:

@@ -79,20 +79,26 @@ def warnings(state: Path) -> list[str]:
 
 
 def start(
-    state: Path, requested: Collection[str], s3: str, free_port: Callable[[], int], metrics: str
+    state: Path,
+    requested: Collection[str],
+    s3: str,
+    free_port: Callable[[], int],
+    metrics: str,
+    *,
+    grant: bool = True,
 ) -> list[str]:
     """Start the gateway of `cfs up`, and return the commands with which clients mount it.
 
     It must be enrolled, and serves the given protocols and those of earlier runs. `s3` is a new
-    address for S3, or empty.
+    address for S3, or empty. Without `grant`, a new protocol gets no export, share or user.
     """
     directory = state / NAME
     file, output = directory / PORTS_FILE, directory / "log/output.log"
     ports: dict[str, int] = json.loads(file.read_text()) if file.exists() else {}
     if new := [protocol for protocol in requested if protocol not in ports]:
-        if "nfs" in new:
+        if grant and "nfs" in new:
             _export_to_loopback(state / "admin")
-        if "smb" in new:
+        if grant and "smb" in new:
             up_smb.prepare(state)
         ports |= {protocol: free_port() for protocol in new}
         write_whole(file, json.dumps(ports).encode(), mode=0o644)

@@ -59,10 +59,18 @@ def connection_hint(state: Path, url: str, wanted: admin.S3Secret | None) -> str
     return ""
 
 
+def adopt(state: Path, wanted: admin.S3Secret | None) -> None:
+    """Keep a chosen key out of a restored cluster that lacks it, since it may have been removed."""
+    if wanted is not None and _listed(state, wanted) is None:
+        _save(state, "", wanted, is_chosen=True)
+
+
 def _describe(state: Path, url: str, key: admin.S3Secret, secret: str) -> str:
     with suppress(CfsError):
         if _listed(state, key) is None:
-            return f"s3:    {url}  the key {key.access} was removed; see cfs s3 key create"
+            return (
+                f"s3:    {url}  the key {key.access} is not in the cluster; see cfs s3 key import"
+            )
     return f"s3:    {url}  access key {key.access}  secret key {secret}"
 
 
@@ -73,7 +81,7 @@ def _replace(state: Path, wanted: admin.S3Secret) -> None:
     is_same_id = earlier is not None and earlier.access == wanted.access
     if is_same_id:
         row = _listed(state, wanted)
-        if row is not None and (row.policy or row.expires_ms or row.grants or not row.enabled):
+        if row is not None and _is_limited(row):
             raise Refused(
                 f"the S3 key {row.access} has limits that a new secret would lose: start with the "
                 f"earlier {SECRET_VARIABLE}, and first run 'cfs s3 key remove {row.access}'"
@@ -84,6 +92,15 @@ def _replace(state: Path, wanted: admin.S3Secret) -> None:
     call_admin(state / "admin", request)
     if earlier is not None and not is_same_id:
         _remove(state, earlier)
+
+
+def _is_limited(row: admin.S3KeyRow) -> bool:
+    """Return whether a key differs from the one that `cfs up` would add."""
+    plain = admin.S3KeyRow(
+        access=row.access, secret=row.secret, created_ms=row.created_ms, grants={},
+        **identity_of("", ""),
+    )  # fmt: skip
+    return row != plain
 
 
 def _listed(state: Path, key: admin.S3Secret) -> admin.S3KeyRow | None:

@@ -18,7 +18,7 @@ import typer
 
 from cfs.core.errors import CfsError, Refused
 from cfs.fs.console import launcher
-from cfs.fs.disk.whole import make_directory
+from cfs.fs.disk.whole import make_directory, write_whole
 from cfs.fs.display.escaping import quoted
 from cfs.fs.gateway.fuse.mount_table import resolved
 from cfs.fs.membership.directory import NodeDirectory
@@ -26,8 +26,10 @@ from cfs.fs.node import processes
 from cfs.fs.node.address import is_free
 from cfs.fs.node.configuration import FILE_NAME
 from cfs.fs.node.daemons import Daemon, all_daemons, is_connected, is_local, was_revived
+from cfs.fs.node.process import configuration_of
 
 CONSOLE = f"admin/{launcher.RUN_DIRECTORY}"
+PLACE_FILE = "admin/place"
 TURN_S = 600.0
 """How long to wait for another `cfs up`, whose own waits add up to several minutes."""
 _POLL_S = 0.1
@@ -51,7 +53,7 @@ def locked(state: Path) -> Iterator[None]:
         if time.monotonic() > deadline:
             raise Refused(f"another cfs up still works on {state}; end it, or try again later")
         if not has_told:
-            typer.echo(f"waiting for another cfs up on {state}", err=True)
+            typer.echo(f"waiting for another cfs up or cfs down on {state}", err=True)
             has_told = True
         time.sleep(_POLL_S)
     try:
@@ -78,13 +80,45 @@ def original_of(state: Path, name: str) -> Path | None:
 
 
 def require_no_original(state: Path) -> None:
-    """Raise Refused if this is a copy of a running cluster, with the same ports and identities."""
+    """Raise Refused if this is a copy of a cluster that is running, or has the same disks."""
     for name in (*sorted(file.parent.name for file in state.glob(f"*/{FILE_NAME}")), CONSOLE):
         if original := original_of(state, name) or _restarted_original(state / name):
             raise Refused(
                 f"{state} is a copy of {original}, which is running: use that directory with "
                 f"--state, or first run 'cfs down --state {quoted(original)}'"
             )
+    with suppress(OSError):
+        original = Path(os.fsdecode((state / PLACE_FILE).read_bytes()))
+        if not original.samefile(state) and (shared := _disks(original) & _disks(state)):
+            raise Refused(
+                f"{state} is a copy of {original}, and would delete its newer files from the disk "
+                f"{min(shared)}: use that directory with --state, or delete it to give them up"
+            )
+
+
+def note_place(state: Path) -> None:
+    """Record where the cluster runs, so that a copy of its state knows the original."""
+    file, place = state / PLACE_FILE, os.fsencode(resolved(state))
+    with suppress(OSError):  # the start of the nodes reports a full or failed disk
+        if file.parent.exists() and not (file.exists() and file.read_bytes() == place):
+            write_whole(file, place, mode=0o644)
+
+
+def require_not_installed(state: Path) -> None:
+    """Raise Refused if a directory has the nodes of an installed cluster."""
+    if any((state / role / FILE_NAME).exists() for role in ("meta", "storage")):
+        raise Refused(f"{state} holds an installed cluster: use systemctl, or another --state")
+
+
+def _disks(state: Path) -> set[str]:
+    """Return the configured disks of a state's storage nodes."""
+    disks: set[str] = set()
+    for file in state.glob(f"storage*/{FILE_NAME}"):
+        with suppress(CfsError):  # the start of the node reports it
+            disks |= {
+                resolved(file.parent / d) for d in configuration_of(file.parent).storage.disks
+            }
+    return disks
 
 
 def require_not_elsewhere(state: Path) -> None:
@@ -117,8 +151,13 @@ def require_no_orphans(state: Path) -> None:
 
 
 def require_no_clash(state: Path) -> None:
-    """Raise Refused if a member of a new cluster would overwrite a file of the user."""
+    """Raise Refused if a new cluster would overwrite a user's file, or meet another's nodes."""
     for directory in sorted(path for path in state.iterdir() if _MEMBER.fullmatch(path.name)):
+        if directory.name not in ("meta1", "client") and (directory / "identity").exists():
+            raise Refused(
+                f"{directory} belongs to a cluster whose meta1 and admin are missing: put them "
+                "back or restore the metadata, or choose another --state"
+            )
         if any(os.path.lexists(directory / mark) for mark in ("identity", "genesis")):
             continue
         for file in filter(os.path.lexists, (directory / name for name in _MEMBER_FILES)):

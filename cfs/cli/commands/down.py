@@ -6,12 +6,10 @@ import contextlib
 import os
 import signal
 import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import compress
 from pathlib import Path
-from typing import TypeVar
 
 import typer
 
@@ -26,7 +24,7 @@ from cfs.cli.commands.umount import (
 from cfs.cli.location import ExistingState
 from cfs.cli.output.report import Json, report
 from cfs.cli.serving import last_mountpoint
-from cfs.core.errors import CfsError, Refused
+from cfs.core.errors import CfsError, DeadlineExceeded, Refused
 from cfs.fs.console import launcher
 from cfs.fs.display.escaping import quoted
 from cfs.fs.gateway.fuse import user_table
@@ -43,7 +41,6 @@ from cfs.fs.node.discovery import STATE
 CLIENT_S = 60.0
 """How long a client may take to exit without storing anything."""
 NODE_S = 15.0
-_T = TypeVar("_T")
 
 
 def down(
@@ -53,7 +50,7 @@ def down(
     """Unmount and stop the cluster that `cfs up` started.
 
     The data is kept, and `cfs up` starts the cluster again. The command fails if a mount could not
-    store all its dirty data.
+    store all its dirty data. If that mount is still trying, the cluster keeps running.
     """
     if not any(state.glob(f"*/{FILE_NAME}")):
         if any(p.is_dir() and not os.access(p, os.R_OK | os.X_OK) for p in state.glob("*")):
@@ -62,12 +59,16 @@ def down(
         stop_cluster(state, as_json=as_json)
         return
     with up_state.locked(state):
+        up_state.require_not_installed(state)
         up_state.require_not_elsewhere(state)
         stop_cluster(state, as_json=as_json)
 
 
-def stop_cluster(state: Path, *, as_json: bool) -> None:
-    """Stop the processes of a state directory. Raises CfsError if a mount has lost data."""
+def stop_cluster(state: Path, *, as_json: bool, discard: bool = False) -> None:
+    """Stop the processes of a state directory. Raises CfsError if a mount has unstored data.
+
+    With `discard`, a mount that makes no progress saves that data in an archive, and is stopped.
+    """
     names = sorted(p.parent.name for p in state.glob(f"*/{FILE_NAME}"))
     names = [name for name in names if not up_state.original_of(state, name)]
     if not up_state.original_of(state, up_state.CONSOLE):
@@ -80,7 +81,7 @@ def stop_cluster(state: Path, *, as_json: bool) -> None:
     running = [client for client in clients if processes.running(client) is not None]
     for client in running:
         _detach(client)
-    discarded = dict(zip(clients, _in_parallel(_stop_client, clients), strict=True))
+    discarded = {client: _stop_client(client, discard=discard) for client in clients}
     for client in clients:
         _clear(client)
     failures = [
@@ -91,7 +92,8 @@ def stop_cluster(state: Path, *, as_json: bool) -> None:
     stopped = [client.name for client in running]
     for prefix in ("storage", "meta"):
         nodes = [state / name for name in names if name.startswith(prefix)]
-        ran = _in_parallel(partial(processes.stop, timeout_s=NODE_S), nodes)
+        with ThreadPoolExecutor(max(1, len(nodes))) as pool:
+            ran = list(pool.map(partial(processes.stop, timeout_s=NODE_S), nodes))
         stopped += [node.name for node in compress(nodes, ran)]
     message = f"stopped {', '.join(stopped)}" if stopped else "nothing was running"
     report("stopped", message, as_json=as_json, names=stopped)
@@ -102,28 +104,32 @@ def stop_cluster(state: Path, *, as_json: bool) -> None:
         raise CfsError(f"some data written to the mount may not be stored: {'; '.join(failures)}")
 
 
-def _in_parallel(stop: Callable[[Path], _T], directories: list[Path]) -> list[_T]:
-    with ThreadPoolExecutor(max(1, len(directories))) as pool:
-        return list(pool.map(stop, directories))
-
-
-def _stop_client(client: Path) -> str:
+def _stop_client(client: Path, *, discard: bool) -> str:
     """Stop a client, which may take as long as it makes progress; describe any discarded data."""
     if (pid := processes.running(client)) is None:
         return ""
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, signal.SIGTERM)
     deadline, progress, most = time.monotonic() + CLIENT_S, Progress(), 0
+    point, has_told = last_mountpoint(client) or Path(), False
     while not processes.has_exited(client, pid, PROGRESS_POLL_S):
         unstored, now = query_unstored(client), time.monotonic()
+        if unstored and not has_told:
+            typer.echo(f"waiting until {describe_unstored(unstored, point)} is stored", err=True)
+            has_told = True
         if unstored is not None and unstored.size > most:  # the kernel passes on its dirty pages
             deadline, progress, most = now + CLIENT_S, Progress(), unstored.size
         if unstored is not None and progress.advances(unstored, now):
             deadline = now + CLIENT_S
+        if now > deadline and unstored and not discard:
+            raise DeadlineExceeded(
+                f"the cluster keeps running, because {describe_unstored(unstored, point)} is not "
+                "stored: cfs up starts any stopped nodes; otherwise see cfs status, or discard the "
+                f"data with 'cfs umount --force {quoted(point)}'"
+            )
         if now > deadline:
             lost = give_up(client)
             processes.stop(client, timeout_s=FORCED_S)
-            point = last_mountpoint(client) or Path()
             return f"discarded {describe_unstored(lost, point)}" if lost else ""
     return ""
 

@@ -173,8 +173,7 @@ def up(
 
     It prints an S3 access key. To choose that key, set CFS_S3_ACCESS_KEY and CFS_S3_SECRET_KEY.
     """
-    protocols = up_gateway.protocols(nfs=nfs, smb=smb)
-    turn = _take_turn(context, state)
+    protocols, turn = up_gateway.protocols(nfs=nfs, smb=smb), _take_turn(context, state)
     key, is_restored = up_key.requested(), _is_restored(state)
     exists, point = _has_cluster(state) or is_restored, None if no_mount else mountpoint
     disks, metas, storages = _with_disks(context, state, point, disks or [], disks_in)
@@ -202,7 +201,8 @@ def up(
             _check_followed(state, follow, wait_s=HEARTBEAT_WAIT_S)
         if not no_mount:
             _mount(state, mountpoint, addresses)
-        hints = _gateway(state, protocols, s3, addresses)
+        hints = _gateway(state, protocols, s3, addresses, is_restored=is_restored)
+        up_key.adopt(state, key if is_restored else None)
         status = _settled_status(state, stopped, since_ms)
         test_result = _test_mount(mountpoint, status) if point and tried else ""
         warnings = _unapplied(context, status.map, present, exists=exists)
@@ -214,7 +214,7 @@ def up(
         turn.close()  # --foreground keeps running
 
     if foreground:
-        up_foreground.run(state, start, lambda: stop_cluster(state, as_json=as_json))
+        up_foreground.run(state, start, lambda: stop_cluster(state, as_json=as_json, discard=True))
     else:
         start()
 
@@ -224,6 +224,7 @@ def _take_turn(context: typer.Context, state: Path) -> ExitStack:
     turn = context.with_resource(ExitStack())
     turn.enter_context(up_state.locked(state))
     processes.wait_for_ending(state)
+    up_state.require_not_installed(state)
     up_state.require_no_original(state)
     up_state.require_not_elsewhere(state)
     up_state.require_no_orphans(state)
@@ -246,6 +247,7 @@ def _has_cluster(state: Path) -> bool:
 def _note_state(state: Path, dealt: up_disks.Dealt, *, is_new_secondary: bool) -> None:
     """Remember the state directory, its disks, and whether its root is still to get its owner."""
     up_disks.remember(state, dealt)
+    up_state.note_place(state)
     is_secondary = is_new_secondary or (state / "meta1" / "site").exists()
     if os.geteuid() and _is_unstarted(state) and not is_secondary:
         (state / UNOWNED_FILE).touch()
@@ -389,7 +391,12 @@ def _test_mount(mountpoint: Path, status: Status) -> str:
 
 
 def _gateway(
-    state: Path, protocols: list[str], s3: str, addresses: Addresses | NoMetrics
+    state: Path,
+    protocols: list[str],
+    s3: str,
+    addresses: Addresses | NoMetrics,
+    *,
+    is_restored: bool,
 ) -> list[str]:
     """Start the gateway if this or an earlier run asked for it; return the mount commands."""
     name = up_gateway.NAME
@@ -398,7 +405,9 @@ def _gateway(
     if not (state / name / FILE_NAME).exists():
         _join(state, "gateway", name)
     metrics = addresses.choose([name]).get(name, "")
-    return up_gateway.start(state, protocols, s3, lambda: free_port(_ports(state)), metrics)
+    return up_gateway.start(
+        state, protocols, s3, lambda: free_port(_ports(state)), metrics, grant=not is_restored
+    )
 
 
 def _console(state: Path) -> str:
@@ -525,6 +534,7 @@ def _check_places(
 ) -> None:
     """Raise CfsError unless the state directory and the disks can take a new cluster."""
     up_state.require_no_clash(state)
+    up_disks.require_apart(state, disks)
     reinstall.require_unused(disks, state / "meta1")
     up_disks.check_profile(dealt, profile, level)
 

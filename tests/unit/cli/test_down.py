@@ -63,7 +63,8 @@ def test_the_dead_mount_of_a_killed_daemon_is_a_failure(
 
 
 @pytest.mark.parametrize("stalls_at", [-1, 50])
-def test_a_daemon_is_awaited_while_it_stores_data(tmp_path, monkeypatch, stalls_at):
+@pytest.mark.parametrize("discard", [False, True])
+def test_a_daemon_is_awaited_while_it_stores_data(tmp_path, monkeypatch, stalls_at, discard):
     client, clock = client_in(tmp_path), SimpleNamespace(now=0.0)
     (client / "lost+found").mkdir()
     (client / "lost+found/1.tar").touch()
@@ -79,13 +80,15 @@ def test_a_daemon_is_awaited_while_it_stores_data(tmp_path, monkeypatch, stalls_
     monkeypatch.setattr(command, "time", SimpleNamespace(monotonic=lambda: clock.now))
     monkeypatch.setattr(command.os, "kill", Mock())
     monkeypatch.setattr(command, "query_unstored", unstored)
-    monkeypatch.setattr(command, "give_up", unstored)
+    monkeypatch.setattr(command, "give_up", Mock(side_effect=unstored))
     monkeypatch.setattr(processes, "running", lambda path: 1 if path == client else None)
     monkeypatch.setattr(processes, "has_exited", has_exited)
     monkeypatch.setattr(processes, "stop", Mock())
     message = r"discarded 50 MiB of 1 file \(big\) .* holds archives"
+    message = message if discard else "keeps running, because 50 MiB of 1 file"
     with pytest.raises(CfsError, match=message) if stalls_at > 0 else nullcontext():
-        command.down(tmp_path)
+        command.stop_cluster(tmp_path, as_json=False, discard=discard)
+    assert command.give_up.called == (discard and stalls_at > 0)
     assert 400 <= clock.now < 420
 
 

@@ -11,6 +11,7 @@ from cfs.fs.node.configuration import ConfigurationError
 CHOSEN = admin.S3Secret(access="mine", secret="a long secret")
 RENEWED = admin.S3Secret(access="mine", secret="another secret")
 LIMITS = [{"policy": "{}"}, {"expires_ms": 1}, {"enabled": False}, {"grants": {"b": "read"}}]
+LIMITS += [{"uid": 65534, "user": "nobody"}, {"volume": "red"}, {"s3_user": True}]
 
 
 @pytest.fixture
@@ -30,8 +31,8 @@ def keys(tmp_path, monkeypatch):
         if key.access in rows or key.access == "refused":
             raise Refused
         rows[key.access] = admin.S3KeyRow(
-            access=key.access, secret=key.secret, user="root", uid=0, gid=0, groups=(), grants={},
-            created_ms=0,
+            access=key.access, secret=key.secret, grants={}, created_ms=0,
+            **up_key.identity_of("", ""),
         )  # fmt: skip
         return key
 
@@ -65,8 +66,19 @@ def test_the_limits_of_a_chosen_key_stay(tmp_path, keys, limit):
 def test_a_removed_key_stays_removed(tmp_path, keys, wanted):
     up_key.connection_hint(tmp_path, "url", wanted)
     keys.clear()
-    assert "was removed" in up_key.connection_hint(tmp_path, "url", wanted)
+    assert "is not in the cluster" in up_key.connection_hint(tmp_path, "url", wanted)
     assert not keys
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_a_restore_adds_no_chosen_key(tmp_path, keys, is_kept):
+    if is_kept:
+        up_key.call_admin(None, admin.S3KeyImport(access="mine", secret="x", user="", uid=0, gid=0))
+    up_key.adopt(tmp_path, CHOSEN)
+    assert (tmp_path / up_key.FILE).exists() != is_kept
+    if not is_kept:
+        assert "is not in the cluster" in up_key.connection_hint(tmp_path, "url", CHOSEN)
+        assert not keys
 
 
 def test_an_unusable_key_leaves_the_working_one(tmp_path, keys, monkeypatch):
