@@ -92,7 +92,8 @@ def require_no_original(state: Path) -> None:
         if not original.samefile(state) and (shared := _disks(original) & _disks(state)):
             raise Refused(
                 f"{state} is a copy of {original}, and would delete its newer files from the disk "
-                f"{min(shared)}: use that directory with --state, or delete it to give them up"
+                f"{min(shared)}: use the original with --state; to give up those files, delete the "
+                "original first"
             )
 
 

@@ -24,7 +24,7 @@ from cfs.cli.commands.umount import (
 from cfs.cli.location import ExistingState
 from cfs.cli.output.report import Json, report
 from cfs.cli.serving import last_mountpoint
-from cfs.core.errors import CfsError, DeadlineExceeded, Refused
+from cfs.core.errors import CfsError, Refused
 from cfs.fs.console import launcher
 from cfs.fs.display.escaping import quoted
 from cfs.fs.gateway.fuse import user_table
@@ -122,7 +122,7 @@ def _stop_client(client: Path, *, discard: bool) -> str:
         if unstored is not None and progress.advances(unstored, now):
             deadline = now + CLIENT_S
         if now > deadline and unstored and not discard:
-            raise DeadlineExceeded(
+            raise CfsError(
                 f"the cluster keeps running, because {describe_unstored(unstored, point)} is not "
                 "stored: cfs up starts any stopped nodes; otherwise see cfs status, or discard the "
                 f"data with 'cfs umount --force {quoted(point)}'"
