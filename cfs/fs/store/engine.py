@@ -253,11 +253,7 @@ class Disk:
 
     def vouches_for(self, entry: FragmentEntry) -> bool:
         """Return whether the disk works, and has not found a fragment damaged since its opening."""
-        return not (
-            self.fenced
-            or isinstance(self.measured, OSError)
-            or (entry.log_file, entry.offset) in self._damaged_at
-        )
+        return self.is_sound and (entry.log_file, entry.offset) not in self._damaged_at
 
     def _note_verdict(self, entry: FragmentEntry, *, is_damaged: bool) -> None:
         with contextlib.suppress(ValueError):
