@@ -11,13 +11,14 @@ import json
 import socket
 import time
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from ipaddress import ip_address, ip_network
 from pathlib import Path
 
 from cfs.cli import up_smb
 from cfs.cli.calls import call_admin
 from cfs.core.api import admin
-from cfs.core.errors import Refused
+from cfs.core.errors import CfsError, Refused
 from cfs.fs.disk.whole import write_whole
 from cfs.fs.gateway.smb.samba import check_machine
 from cfs.fs.node import processes
@@ -128,9 +129,10 @@ def start(
 
 def _nfs_hint(state: Path, port: int) -> str:
     """Return the line with the command that mounts the export, unless that was removed."""
-    exports = call_admin(state / "admin", admin.NfsExportList()).exports
-    if not any(e.path == "/" and ip_address(HOST) in ip_network(e.network) for e in exports):
-        return f"nfs:   {HOST}:{port}, but / is not exported to {HOST}; see cfs nfs export list"
+    with suppress(CfsError):  # the status reports a cluster that does not answer
+        exports = call_admin(state / "admin", admin.NfsExportList()).exports
+        if not any(e.path == "/" and ip_address(HOST) in ip_network(e.network) for e in exports):
+            return f"nfs:   {HOST}:{port}, but / is not exported to {HOST}; see cfs nfs export list"
     mount = f"vers=3,tcp,port={port},mountport={port},nolock"
     return f"nfs:   sudo mount -t nfs -o {mount} {HOST}:/ /mnt"
 

@@ -59,7 +59,7 @@ def connection_hint(state: Path, url: str, wanted: admin.S3Secret | None) -> str
     return ""
 
 
-def adopt(state: Path, wanted: admin.S3Secret | None) -> None:
+def withhold(state: Path, wanted: admin.S3Secret | None) -> None:
     """Keep a chosen key out of a restored cluster that lacks it, since it may have been removed."""
     if wanted is not None and _listed(state, wanted) is None:
         _save(state, "", wanted, is_chosen=True)

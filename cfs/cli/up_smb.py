@@ -6,10 +6,12 @@ The password is kept in STATE/admin/smb-password (0600), so that every `cfs up` 
 from __future__ import annotations
 
 import secrets
+from contextlib import suppress
 from pathlib import Path
 
 from cfs.cli.calls import call_admin
 from cfs.core.api import admin
+from cfs.core.errors import CfsError
 from cfs.fs.disk.whole import write_whole
 from cfs.fs.gateway.smb.passwords import nt_hash
 
@@ -35,11 +37,11 @@ def prepare(state: Path) -> None:
 def mount_hint(state: Path, host: str, port: int) -> str:
     """Return the line with the command that mounts the share, unless it or its user is gone."""
     directory, file = state / "admin", state / PASSWORD_FILE
-    if USER not in {user.name for user in call_admin(directory, admin.SmbUserList()).users}:
-        file.unlink(missing_ok=True)  # a later user of this name has another password
-        return f"smb:   {host}:{port}, but there is no user {USER}; see cfs smb user list"
-    if not _has_share(directory):
-        return f"smb:   {host}:{port}, but there is no share {SHARE}; see cfs smb share list"
+    with suppress(CfsError):  # the status reports a cluster that does not answer
+        if USER not in {user.name for user in call_admin(directory, admin.SmbUserList()).users}:
+            return f"smb:   {host}:{port}, but there is no user {USER}; see cfs smb user list"
+        if not _has_share(directory):
+            return f"smb:   {host}:{port}, but there is no share {SHARE}; see cfs smb share list"
     login = f"username={USER}" + (f",password={file.read_text()}" if file.exists() else "")
     return f"smb:   sudo mount -t cifs -o port={port},{login} //{host}/{SHARE} /mnt"
 

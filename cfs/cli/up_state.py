@@ -43,7 +43,7 @@ _MEMBER_FILES = (
 
 @contextmanager
 def locked(state: Path) -> Iterator[None]:
-    """Keep other `cfs up` commands out of a state directory. Raises Refused, OSError.
+    """Keep other `cfs up` and `cfs down` commands out of a state. Raises Refused, OSError.
 
     The directories that are created for the lock are removed again if they stay empty.
     """
@@ -51,7 +51,9 @@ def locked(state: Path) -> Iterator[None]:
     deadline, has_told = time.monotonic() + TURN_S, False
     while (lock := _try_lock(state)) is None:
         if time.monotonic() > deadline:
-            raise Refused(f"another cfs up still works on {state}; end it, or try again later")
+            raise Refused(
+                f"another cfs up or cfs down still works on {state}; end it, or try again later"
+            )
         if not has_told:
             typer.echo(f"waiting for another cfs up or cfs down on {state}", err=True)
             has_told = True

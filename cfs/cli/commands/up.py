@@ -202,7 +202,7 @@ def up(
         if not no_mount:
             _mount(state, mountpoint, addresses)
         hints = _gateway(state, protocols, s3, addresses, is_restored=is_restored)
-        up_key.adopt(state, key if is_restored else None)
+        up_key.withhold(state, key if is_restored else None)
         status = _settled_status(state, stopped, since_ms)
         test_result = _test_mount(mountpoint, status) if point and tried else ""
         warnings = _unapplied(context, status.map, present, exists=exists)

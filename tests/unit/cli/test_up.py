@@ -246,7 +246,7 @@ def test_a_node_of_cluster_init_is_not_taken_for_an_interrupted_creation(tmp_pat
 def test_a_second_command_waits_for_the_first(tmp_path, monkeypatch):
     monkeypatch.setattr(up_state, "TURN_S", 0.2)
     with up_state.locked(state := tmp_path / "new/state"):
-        assert "another cfs up still works" in str(invoke(state, monkeypatch))
+        assert "another cfs up or cfs down still works" in str(invoke(state, monkeypatch))
         assert not list(state.iterdir())
         assert str(invoke(tmp_path / "new/other", monkeypatch)) == "starting"
     for _ in range(2):  # a command that has failed holds no lock
@@ -497,7 +497,17 @@ def test_the_smb_password_is_printed_only_while_it_works(tmp_path, monkeypatch, 
     monkeypatch.setattr(up_smb, "call_admin", lambda *_: reply)
     hint = up_smb.mount_hint(tmp_path, up.HOST, 445)
     assert ("password=secret" in hint) == ((user, share) == ("root", "cfs"))
-    assert (tmp_path / up_smb.PASSWORD_FILE).exists() == (user == "root")
+    assert (tmp_path / up_smb.PASSWORD_FILE).read_text() == "secret"
+
+
+def test_the_mount_commands_are_printed_if_the_cluster_does_not_answer(tmp_path, monkeypatch):
+    def fail(*_):
+        raise DeadlineExceeded("no leader")
+
+    for module in (up_gateway, up_smb):
+        monkeypatch.setattr(module, "call_admin", fail)
+    assert "sudo mount -t nfs" in up_gateway._nfs_hint(tmp_path, 2049)
+    assert "sudo mount -t cifs" in up_smb.mount_hint(tmp_path, up.HOST, 445)
 
 
 @pytest.mark.parametrize(("count", "warnings"), [(-4, 1), (1, 1), (2, 0), (3, 0)])

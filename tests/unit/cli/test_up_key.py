@@ -74,7 +74,7 @@ def test_a_removed_key_stays_removed(tmp_path, keys, wanted):
 def test_a_restore_adds_no_chosen_key(tmp_path, keys, is_kept):
     if is_kept:
         up_key.call_admin(None, admin.S3KeyImport(access="mine", secret="x", user="", uid=0, gid=0))
-    up_key.adopt(tmp_path, CHOSEN)
+    up_key.withhold(tmp_path, CHOSEN)
     assert (tmp_path / up_key.FILE).exists() != is_kept
     if not is_kept:
         assert "is not in the cluster" in up_key.connection_hint(tmp_path, "url", CHOSEN)
