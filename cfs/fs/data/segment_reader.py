@@ -108,6 +108,11 @@ class SegmentReader:
                 chunks += await self._read_rows(segment, [row])
         return chunks
 
+    async def intact_refs(self, refs: Sequence[ChunkRef]) -> list[ChunkRef]:
+        """Return the references of the chunks that can be read."""
+        intact = {chunk.chunk_id for chunk in await self.read_copies(refs)}
+        return [ref for ref in refs if ref.chunk_id in intact]
+
     async def read_copies(self, refs: Iterable[ChunkRef]) -> list[EncryptedChunk]:
         """Read one intact copy of each chunk of a volume, if it has any. Raises Unavailable."""
         by_segment: dict[bytes, list[ChunkRef]] = {}

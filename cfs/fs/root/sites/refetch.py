@@ -105,8 +105,7 @@ class Refetcher:
         lost = without(row.chunks, intact)
         wanted = {chunk.chunk_id for chunk in lost}
         offered = [ref for ref in request.refs if ref.chunk_id in wanted]
-        verified = {c.chunk_id for c in await self._local.read_copies(offered)}
-        refs = [ref for ref in offered if ref.chunk_id in verified]
+        refs = await self._local.intact_refs(offered)
         refs += await self._rescuer.other_copies(segment, without(lost, refs))
         left = without(lost, refs)
         if request.from_site and left:

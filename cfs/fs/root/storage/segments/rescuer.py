@@ -26,7 +26,6 @@ from cfs.core.place import classes
 from cfs.fs.data.fragments import Segment
 from cfs.fs.data.segment_reader import Reader, SegmentReader
 from cfs.fs.membership.view import ClusterView
-from cfs.fs.root.cluster.health.shortfalls import read_shortfalls
 from cfs.fs.root.runtime.runtime import Runtime
 from cfs.fs.root.storage.segments.dispatcher import Copied
 from cfs.fs.root.storage.segments.locator import Locator
@@ -48,7 +47,6 @@ class Rescuer:
         self.locator = Locator(
             replica=runtime.replica, view=runtime.view, shards=runtime.shards, calls=runtime.calls
         )
-        self._replica = runtime.replica
         self._view = runtime.view
         self._data = data
         self._relocator = Relocator(shards=runtime.shards, data=data)
@@ -86,8 +84,7 @@ class Rescuer:
             for ref in hits.values()
             if ref.segment != segment and (ref.chunk_id, ref.key_version, ref.raw) in wanted
         ]
-        intact = {chunk.chunk_id for chunk in await self._relocator.read_copies(refs)}
-        return [ref for ref in refs if ref.chunk_id in intact]
+        return await self._relocator.intact_refs(refs)
 
     async def readable(self, row: Reference) -> list[EncryptedChunk]:
         """Read the chunks that a shard uses, leaving out lost ones. Raises Unavailable."""
@@ -120,8 +117,7 @@ class Rescuer:
             await self._relocator.switch(Copied({segment: tuple(refs)}, []), lambda _: [shard])
 
     def _lost(self) -> list[bytes]:
-        known = read_shortfalls(self._replica.state)
-        return sorted(s for s in {*known.lost, *known.accepted} if s and not s.startswith(MISSING))
+        return sorted(s for s in self.locator.damaged() if s and not s.startswith(MISSING))
 
     async def _poll(self) -> None:
         self._due_at = {segment: self._due_at.get(segment, 0.0) for segment in self._lost()}
