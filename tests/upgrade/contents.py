@@ -154,6 +154,7 @@ def _change(top):
     (gone / "file").write_bytes(b"thrown away" * number)
     run("rm", "-r", gone)
     (top / f"more{number}").write_bytes(b"more" * 9000)
+    run("sync", top / "patched", top / "small", top / f"more{number}", top)  # the mount may die
 
 
 def pictures(cluster, mount):
