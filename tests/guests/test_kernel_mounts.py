@@ -33,7 +33,6 @@ STEP = 12
 """One row in so many of the POSIX tables runs."""
 MOUNT, CLIENT = "/run/mnt", f"{DISK}/client"
 CFS = f"{PYTHON} -m cfs.cli.main"
-QUEUED_KIB = "int(Path('/proc/meminfo').read_text().partition('WritebackTmp:')[2].split()[0])"
 INTERPRETER = """
 import fcntl, json, mmap, os, socket, urllib.request
 from concurrent.futures import ThreadPoolExecutor
@@ -45,6 +44,10 @@ def error_of(function, *arguments):
     except OSError as error:
         return error.errno
     return 0
+
+def queued_kib():
+    Path("/proc/sys/vm/stat_refresh").read_text()  # otherwise the counter lags by some pages
+    return int(Path("/proc/meminfo").read_text().partition("WritebackTmp:")[2].split()[0])
 
 listener = socket.create_server(("", 7001))
 if not os.fork():
@@ -239,8 +242,8 @@ def test_cfs_sync_waits_for_the_pages_that_the_kernel_has_queued(rig, here):
     there("fd = os.open('file', os.O_RDWR); mapping = mmap.mmap(fd, 0); len(mapping.read())")
     there("import ctypes; top = os.open('.', os.O_RDONLY); syncfs = ctypes.CDLL(None).syncfs; 0")
     before, after = there(
-        f"mapping[::8192] = b'n' * {pages}; syncfs(top); before = {QUEUED_KIB}; "
-        f"fcntl.ioctl(top, {SYNC}); before, {QUEUED_KIB}"
+        f"mapping[::8192] = b'n' * {pages}; syncfs(top); before = queued_kib(); "
+        f"fcntl.ioctl(top, {SYNC}); before, queued_kib()"
     )
     there("mapping.close(); os.close(top); os.close(fd)")
     assert before > after == 0
@@ -262,8 +265,8 @@ def test_cfs_sync_waits_for_a_page_that_is_queued_behind_slow_reads(rig, here):
             "cold = os.open('cold', os.O_RDONLY); "
             f"[os.posix_fadvise(cold, at, 1, os.POSIX_FADV_WILLNEED) for at in {offsets}]; "
             "mapping[:] = b'new'; ctypes.CDLL(None).syncfs(top); "
-            f"syncing = pool.submit(lambda: fcntl.ioctl(top, {SYNC}) or {QUEUED_KIB}); "
-            f"time.sleep(3); {QUEUED_KIB}"
+            f"syncing = pool.submit(lambda: fcntl.ioctl(top, {SYNC}) or queued_kib()); "
+            "time.sleep(3); queued_kib()"
         )
     after = there("syncing.result()")
     there("mapping.close(); os.close(cold); os.close(top); os.close(fd)")

@@ -1,11 +1,13 @@
 """At feature level 5, re-encoding and compaction move no data through the metadata node."""
 
+import json
 import os
 import random
 import re
 
 import pytest
 
+from cfs.fs.data.sender import REPLICATE_BYTES_MAX
 from tests.system.cluster import FEW_GROUPS, run, until
 from tests.system.redundancy import Load, admin, jobs, nodes, remount, start, state_of
 from tests.system.test_repair import cluster
@@ -44,6 +46,14 @@ def until_stored(cluster, low, high):
     until(lambda: low <= stored() <= high, seconds=240, what=lambda: (stored(), jobs(cluster)))
 
 
+def until_re_encoded(cluster, seconds):
+    until(
+        lambda: {job["state"] for job in jobs(cluster, "reencode")} == {"done"},
+        seconds=seconds,
+        what=lambda: jobs(cluster),
+    )
+
+
 def write_during_a_reboot(cluster, size):
     data = random.Random(1).randbytes(size)
     cluster.kill("storage3")
@@ -59,11 +69,13 @@ def write_during_a_reboot(cluster, size):
 def test_storage_nodes_re_encode_what_was_written_during_a_reboot(cluster):
     up(cluster)
     data = write_during_a_reboot(cluster, 32 * MIB)
-    until(
-        lambda: sum(job["done"] for job in jobs(cluster, "reencode")) >= len(data),
-        seconds=240,
-        what=lambda: jobs(cluster),
-    )
+    until_re_encoded(cluster, 240)
+    explained = cluster.cfs("explain", "--json", cluster.mount / "file")
+    segments = json.loads(explained.stdout)["segments"]
+    large = [segment for segment in segments if segment["bytes"] > REPLICATE_BYTES_MAX]
+    assert {segment["form"] for segment in large} == {"2+1"}  # a small last one stays replicated
+    assert {segment["survives"] for segment in segments} == {1}
+    assert sum(job["done"] for job in jobs(cluster, "reencode")) >= sum(s["bytes"] for s in large)
     assert 0 < received(cluster) < len(data) / 4
     remount(cluster)
     assert (cluster.mount / "file").read_bytes() == data
@@ -83,11 +95,7 @@ def test_re_encoding_and_compaction_survive_crashes_under_load(cluster):
     until(lambda: state_of(cluster, "meta1"), seconds=60, what="meta1 answers")
     admin(cluster, "set", "move_rate", "auto")
     load.end()
-    until(
-        lambda: {job["state"] for job in jobs(cluster, "reencode")} == {"done"},
-        seconds=300,
-        what=lambda: jobs(cluster),
-    )
+    until_re_encoded(cluster, 300)
     remount(cluster)
     load.verify()
     run("rm", "-r", load.root)
