@@ -1,6 +1,5 @@
 """At feature level 5, re-encoding and compaction move no data through the metadata node."""
 
-import json
 import os
 import random
 import re
@@ -10,6 +9,7 @@ import pytest
 from cfs.fs.data.sender import REPLICATE_BYTES_MAX
 from tests.system.cluster import FEW_GROUPS, run, until
 from tests.system.redundancy import Load, admin, jobs, nodes, remount, start, state_of
+from tests.system.test_insight import explain
 from tests.system.test_repair import cluster
 
 __all__ = ["cluster"]
@@ -70,8 +70,7 @@ def test_storage_nodes_re_encode_what_was_written_during_a_reboot(cluster):
     up(cluster)
     data = write_during_a_reboot(cluster, 32 * MIB)
     until_re_encoded(cluster, 240)
-    explained = cluster.cfs("explain", "--json", cluster.mount / "file")
-    segments = json.loads(explained.stdout)["segments"]
+    segments = explain(cluster, cluster.mount / "file")["segments"]
     large = [segment for segment in segments if segment["bytes"] > REPLICATE_BYTES_MAX]
     assert {segment["form"] for segment in large} == {"2+1"}  # a small last one stays replicated
     assert {segment["survives"] for segment in segments} == {1}
