@@ -1,5 +1,6 @@
 """Test helpers for individual nodes: configuration, restarts and disk contents."""
 
+import json
 import os
 import random
 import re
@@ -99,6 +100,29 @@ def storage_status(status, name):
     """Return the storage statistics in a storage node's last heartbeat."""
     node = next(n for n in status["nodes"] if n["name"] == name)
     return node["heartbeat"]["store"]
+
+
+def explain(cluster, path):
+    """Return the JSON output of `cfs explain` for a path."""
+    return json.loads(cfs("explain", path, "--json", "--dir", cluster.state / "admin").stdout)
+
+
+def store_data_on(cluster, name, path):
+    """Write a file whose reads go to a given storage node, and return its content.
+
+    Placement is random and reads skip parity, so a node may serve no read of a small tree.
+    """
+
+    def stored():
+        content = os.urandom(1_200_000)
+        with path.open("wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file)
+        coded = [row for row in explain(cluster, path)["segments"] if row["form"] == "2+1"]
+        return any(name in row["fragments"][index] for row in coded for index in "01") and content
+
+    return until(stored, seconds=30 * LENIENT, what=f"{name} holds a data fragment of {path}")
 
 
 def settle(cluster, logical=0):

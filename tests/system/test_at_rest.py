@@ -19,6 +19,7 @@ from tests.system.nodes import (
     settle,
     stop,
     storage_status,
+    store_data_on,
     volumes,
     write_tree,
 )
@@ -115,6 +116,7 @@ def test_a_damaged_index_never_gives_a_wrong_byte(cluster, tree):
 
 
 def test_damaged_volume_logs_never_give_a_wrong_byte(cluster, tree):
+    tree["on-victim"] = store_data_on(cluster, VICTIM, cluster.mount / "tree" / "on-victim")
     settle(cluster)
     counted = cluster.status()["bytes"]["corrupt_reads"]
     for number, path in enumerate(volumes(cluster, VICTIM)):

@@ -10,6 +10,7 @@ import tarfile
 import pytest
 
 from tests.system.cluster import LENIENT, cfs, until
+from tests.system.nodes import explain
 
 pytestmark = pytest.mark.acceptance
 
@@ -17,11 +18,6 @@ pytestmark = pytest.mark.acceptance
 def admin(cluster):
     """The directory that holds the test cluster's admin credentials."""
     return cluster.state / "admin"
-
-
-def explain(cluster, path):
-    """Return the JSON output of `cfs explain` for a path."""
-    return json.loads(cfs("explain", path, "--json", "--dir", admin(cluster)).stdout)
 
 
 def events(cluster):

@@ -8,8 +8,8 @@ import pytest
 
 from cfs.fs.data.sender import REPLICATE_BYTES_MAX
 from tests.system.cluster import FEW_GROUPS, run, until
+from tests.system.nodes import explain
 from tests.system.redundancy import Load, admin, jobs, nodes, remount, start, state_of
-from tests.system.test_insight import explain
 from tests.system.test_repair import cluster
 
 __all__ = ["cluster"]

@@ -15,6 +15,7 @@ from tests.system.nodes import (
     settle,
     stop,
     storage_status,
+    store_data_on,
     volumes,
     write_tree,
 )
@@ -170,6 +171,7 @@ def test_a_single_file_can_be_scrubbed(cluster, tree):
 
 
 def test_reading_damaged_data_triggers_its_repair(cluster, tree):
+    tree["on-victim"] = store_data_on(cluster, VICTIM, cluster.mount / "tree" / "on-victim")
     for number, path in enumerate(volumes(cluster, VICTIM)):
         flip(path, every=20_000, seed=80 + number)
     repaired = storage_status(cluster.status(), VICTIM)["scrub_repaired"]
