@@ -216,6 +216,10 @@ class Group:
 
     def readable(self) -> bool:
         """Return whether a local read is current: the leader lease holds and all is applied."""
+        return self.holds_lease() and self.state.applied >= self.machine.commit
+
+    def holds_lease(self) -> bool:
+        """Return whether this replica is a ready leader, and no other can have been elected."""
         if not self.ready or self.paused:
             return False
         now_ms = self._host.now_ms()
@@ -223,10 +227,9 @@ class Group:
             if self._stepping:
                 return False
             self._host.step_now(self, [raft.Tick(now_ms=now_ms)])
-        machine = self.machine
         if not self._lease_known:
-            self._lease_known = machine.lease_holds
-        return self._lease_known and self.ready and self.state.applied >= machine.commit
+            self._lease_known = self.machine.lease_holds
+        return self._lease_known and self.ready
 
     async def read_barrier(self) -> int:
         """Wait until a local read is linearizable, and return the applied Raft log index.

@@ -138,7 +138,7 @@ class Gateways:
     async def _heartbeat(
         self, context: Context, request: GatewayHeartbeat, _payload: Any
     ) -> GatewayOrders:
-        await self._replica.read()  # a deposed leader must not renew leases
+        await self._replica.confirm_leadership()
         name = context.peer.name
         if request.leaving:
             await self._registry.update(lambda r: replace(r, names=_without(r.names, name)))

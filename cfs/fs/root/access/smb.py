@@ -87,7 +87,8 @@ class SmbCommands:
         self.handlers: Mapping[str, Handler] = handles(ROOT_SMB, self._poll)
 
     async def _poll(self, context: Context, request: smb.Poll, _payload: Any) -> smb.PollReply:
-        whole = await self._read()
+        await self._replica.confirm_leadership()
+        whole = self._stored.get()
         sees_all = VOLUME_SMB_SECRETS.is_held_by(context.peer.role, context.peer.scope)
         table = whole if sees_all else without_volumes(whole)
         digest = hashlib.sha256(SMB.encode(table)).digest()

@@ -119,6 +119,10 @@ class Group(Protocol):
         """Replicate and apply a command; return (index, result). Raises NotLeader, Unavailable."""
         ...
 
+    def holds_lease(self) -> bool:
+        """Return whether this replica is a ready leader, and no other can have been elected."""
+        ...
+
     async def read_barrier(self) -> int:
         """Wait until reads of this Raft replica are linearizable; return the applied log index.
 

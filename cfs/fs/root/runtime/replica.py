@@ -120,6 +120,19 @@ class RootReplica:
         await group.read_barrier()
         return group.state
 
+    async def confirm_leadership(self) -> None:
+        """Wait until no other node can lead, so that this one may renew a lease.
+
+        Unlike `read`, this does not wait for entries that the followers have committed before this
+        node's slow disk has stored them. `state` lacks only such entries, whose commands are still
+        unanswered.
+
+        Raises NotLeader, Unavailable.
+        """
+        group = self.require()
+        if not group.holds_lease():
+            await group.read_barrier()
+
     async def propose(self, command: AnyCommand) -> int:
         """Replicate and apply a command, and return its integer result.
 

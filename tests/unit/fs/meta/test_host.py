@@ -25,7 +25,7 @@ from cfs.fs.meta.replicas.host import Group
 from cfs.fs.meta.state.group_record import record_hash
 from cfs.fs.meta.state.snapshot import PIECE_BYTES
 from cfs.fs.meta.state.state import State
-from tests.unit.fs.meta.host_cluster import Cluster, Node, running, until
+from tests.unit.fs.meta.host_cluster import FAST, Cluster, Node, running, until
 
 Story = Callable[[Path], Awaitable[None]]
 
@@ -110,6 +110,23 @@ async def test_reads_under_a_lease_do_not_wait(tmp_path: Path) -> None:
 
 
 @story
+async def test_a_leader_keeps_its_lease_while_its_own_disk_is_slow(tmp_path: Path) -> None:
+    async with running(tmp_path) as (cluster, nursery):
+        leader = await cluster.leader()
+        await cluster.settled()
+        _entered, resume = _hold_back(cluster.nodes[leader._host.node])
+        try:
+            nursery.start_soon(leader.propose, b"a=1")
+            await until(lambda: leader.commit > leader.applied)  # stored by both followers
+            await trio.sleep(FAST.election_ms_min / 1000)
+            await until(leader.holds_lease)
+            assert not leader.readable()
+        finally:
+            resume.set()
+        await same_digests(cluster)
+
+
+@story
 async def test_a_partitioned_leader_stops_serving_and_another_takes_over(tmp_path: Path) -> None:
     async with running(tmp_path) as (cluster, _):
         old = await cluster.leader()
@@ -117,6 +134,7 @@ async def test_a_partitioned_leader_stops_serving_and_another_takes_over(tmp_pat
         cluster.cut = {old._host.node}
         with pytest.raises(Unavailable), trio.fail_after(5):
             await old.propose(b"lost=1")
+        assert not old.holds_lease()
         assert not old.readable()
         new = await cluster.leader()
         assert new is not old

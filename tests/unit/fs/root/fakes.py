@@ -88,6 +88,9 @@ class FakeGroup:
     async def changed(self) -> None:
         await trio.sleep(0.1)  # tests assign the fields, which announces nothing
 
+    def holds_lease(self) -> bool:
+        return self.is_leader and self.ready
+
     async def read_barrier(self) -> int:
         if not self.is_leader:
             raise NotLeader("not here", leader=self.leader)
