@@ -35,11 +35,11 @@ class Site:
     def elect(self):
         """Replace the root leader by one that has only the replicated state."""
         self.term += 1
-        replica = mock.Mock(state=MemoryStore())
+        replica = mock.Mock(state=MemoryStore(), confirm_leadership=mock.AsyncMock())
         replica.require.return_value = mock.Mock(term=self.term, level=levels.newest(), applied=1)
         gateways = mock.Mock(is_down=self.down.__contains__)
         self.leader = root.SmbCommands(replica, mock.Mock(), frozenset, gateways)
-        self.leader._read = mock.AsyncMock(return_value=smb.Table())
+        self.leader._stored = mock.Mock(get=smb.Table)
         server = smb.Server(gateway="holder", host=HOST, port=self.port, epoch=1)
         self.leader._server = mock.Mock(get=lambda: server)
 
