@@ -119,8 +119,7 @@ def start(
         options += ["--smb", "--smb-listen", f"{HOST}:{port}"]
         hints.append(up_smb.mount_hint(state, HOST, port))
     if addresses and processes.running(directory) is None:
-        if listen:
-            _require_free(listen)
+        _require_free(listen, ports, file)
         arguments = ["serve", "gateway", "--dir", str(directory.absolute()), *options]
         processes.start(arguments, directory, output)
         _wait_until_listening(directory, addresses, output)
@@ -137,16 +136,19 @@ def _nfs_hint(state: Path, port: int) -> str:
     return f"nfs:   sudo mount -t nfs -o {mount} {HOST}:/ /mnt"
 
 
-def _require_free(listen: str) -> None:
-    """Raise ProcessError if another program has the S3 address: it would pass for the gateway."""
+def _require_free(s3: str, ports: dict[str, int], ports_file: Path) -> None:
+    """Raise ProcessError if another program has an address: it would pass for the gateway."""
+    addresses = {name: f"{HOST}:{port}" for name, port in ports.items()}
     deadline = time.monotonic() + RELEASE_S
-    while not is_free(parse_address(listen)):
-        if time.monotonic() > deadline:
-            raise processes.ProcessError(
-                f"the gateway cannot serve S3 at {listen}: end the program that uses this port, "
-                "or choose another address with --s3"
-            )
-        time.sleep(0.1)
+    for protocol, listen in {"s3": s3, **addresses}.items():
+        while listen and not is_free(parse_address(listen)):
+            if time.monotonic() > deadline:
+                remedy = "address with --s3" if protocol == "s3" else f"port in {ports_file}"
+                raise processes.ProcessError(
+                    f"the gateway cannot serve {protocol.upper()} at {listen}: end the program "
+                    f"that uses this port, or choose another {remedy}"
+                )
+            time.sleep(0.1)
 
 
 def _s3_address(state: Path) -> str:

@@ -42,7 +42,8 @@ def mount_hint(state: Path, host: str, port: int) -> str:
             return f"smb:   {host}:{port}, but there is no user {USER}; see cfs smb user list"
         if not _has_share(directory):
             return f"smb:   {host}:{port}, but there is no share {SHARE}; see cfs smb share list"
-    login = f"username={USER}" + (f",password={file.read_text()}" if file.exists() else "")
+    password = file.read_text().strip() if file.exists() else ""
+    login = f"username={USER}" + (f",password={password}" if password else "")
     return f"smb:   sudo mount -t cifs -o port={port},{login} //{host}/{SHARE} /mnt"
 
 

@@ -490,14 +490,27 @@ def test_the_nfs_command_is_printed_only_for_an_export(
 @pytest.mark.parametrize(("user", "share"), [("root", "cfs"), ("ann", "cfs"), ("root", "other")])
 def test_the_smb_password_is_printed_only_while_it_works(tmp_path, monkeypatch, user, share):
     (tmp_path / "admin").mkdir()
-    (tmp_path / up_smb.PASSWORD_FILE).write_text("secret")
+    (tmp_path / up_smb.PASSWORD_FILE).write_text("secret\n")
     reply = SimpleNamespace(
         users=[SimpleNamespace(name=user)], shares=[SimpleNamespace(name=share)]
     )
     monkeypatch.setattr(up_smb, "call_admin", lambda *_: reply)
     hint = up_smb.mount_hint(tmp_path, up.HOST, 445)
-    assert ("password=secret" in hint) == ((user, share) == ("root", "cfs"))
-    assert (tmp_path / up_smb.PASSWORD_FILE).read_text() == "secret"
+    assert ("password=secret //" in hint) == ((user, share) == ("root", "cfs"))
+    assert (tmp_path / up_smb.PASSWORD_FILE).read_text() == "secret\n"
+
+
+@pytest.mark.parametrize("protocol", ["nfs", "smb"])
+def test_another_program_at_a_saved_port_is_not_taken_for_the_gateway(
+    tmp_path, monkeypatch, protocol
+):
+    (tmp_path / up_gateway.NAME).mkdir()
+    monkeypatch.setattr(up_gateway, "RELEASE_S", 0)
+    with socket.create_server((up.HOST, 0)) as other:
+        port = other.getsockname()[1]
+        (tmp_path / up_gateway.NAME / up_gateway.PORTS_FILE).write_text(f'{{"{protocol}": {port}}}')
+        with pytest.raises(ProcessError, match=f"{protocol.upper()} at .*:{port}: end"):
+            up_gateway.start(tmp_path, (), "", int, "")
 
 
 def test_the_mount_commands_are_printed_if_the_cluster_does_not_answer(tmp_path, monkeypatch):
