@@ -140,10 +140,8 @@ class Gateways:
     ) -> GatewayOrders:
         await self._replica.confirm_leadership()
         name = context.peer.name
-        if request.leaving:
-            await self._registry.update(lambda r: replace(r, names=_without(r.names, name)))
-        elif name not in self._registry.get().names:
-            await self._registry.update(
+        if not request.leaving and name not in self._registry.get().names:
+            await self._registry.update_shielded(
                 lambda r: replace(r, names=_with(r.names, name, GATEWAYS_MAX))
             )
         addresses, leases = self._registry.get().addresses, self._leases()
@@ -153,7 +151,12 @@ class Gateways:
             self._of_all_volumes.add(name)
         elif request.eligible and self._lacks_exports(request):
             request = replace(request, eligible=())
-        return leases.heartbeat(trio.current_time(), name, request, addresses)
+        orders = leases.heartbeat(trio.current_time(), name, request, addresses)
+        if request.leaving:  # only now, so that its addresses move without a wait for the disk
+            await self._registry.update_shielded(
+                lambda r: replace(r, names=_without(r.names, name))
+            )
+        return orders
 
     def _lacks_exports(self, heartbeat: GatewayHeartbeat) -> bool:
         """Return whether a gateway of the default volume would fail some NFS clients.

@@ -147,13 +147,15 @@ class SmbCommands:
 
     async def _record(self, holder: smb.Server) -> smb.Server:
         """Store the holder of the lease, unless it is unchanged, and return it with its epoch."""
-        stored = self._server.get()
-        if replace(holder, epoch=stored.epoch) != stored:
-            async with self._server.locked() as latest:
-                if replace(holder, epoch=latest.epoch) != latest:
-                    await self._server.put(replace(holder, epoch=latest.epoch + 1))
-                return self._server.get()
-        return stored
+
+        def succeed(stored: smb.Server) -> smb.Server:
+            is_same = replace(holder, epoch=stored.epoch) == stored
+            return stored if is_same else replace(holder, epoch=stored.epoch + 1)
+
+        if succeed(stored := self._server.get()) == stored:
+            return stored
+        await self._server.update_shielded(succeed)
+        return self._server.get()
 
     async def _add_share(self, request: admin.SmbShareAdd, _by: str) -> admin.SmbChange:
         def add(table: smb.Table) -> smb.Table:

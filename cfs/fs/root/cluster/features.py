@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 
+from cfs.core.api.cluster import NodeState
 from cfs.core.api.methods import RAFT_DISCARD
 from cfs.fs.root.cluster.audit import AuditLog
 from cfs.fs.root.cluster.clock import ClusterClock
@@ -50,6 +51,7 @@ class Cluster:
     ) -> None:
         replica = runtime.replica
         self._windows = windows
+        self._view = runtime.view
         reconciler = Worker("members")
         self.members = Members(
             node_id=runtime.member.node_id, host=runtime.host, view=runtime.view, worker=reconciler
@@ -97,7 +99,12 @@ class Cluster:
     def avoid_leaders(self) -> tuple[int, ...]:
         """Return the nodes that should not lead a Raft group: they may stop soon, or are slow."""
         stopping = (*self.rollouts.avoid_leaders(), *sorted(self._windows.nodes()))
-        return stopping or self._slow_disks.slow_logs  # a slow leader is better than none
+        both = (*stopping, *self._slow_disks.slow_logs)
+        if stopping and both != stopping:
+            others = {n.node_id for n in self._view.map.nodes if n.state == NodeState.IN} - {*both}
+            if any(others.isdisjoint(group.voters) for group in self._view.map.groups):
+                return stopping  # a slow leader is better than none
+        return both
 
 
 def _health(

@@ -149,7 +149,8 @@ class Members:
                 successors = caught_up_members(group) & self._up() & frozenset(config.voters)
                 successors -= {self._me}
                 if successors:
-                    nursery.start_soon(self._apply_step, number, Step(transfer=min(successors)))
+                    successor = min(successors - self._view.avoid_leaders or successors)
+                    nursery.start_soon(self._apply_step, number, Step(transfer=successor))
 
     def on_discard(self, _context: object, request: DiscardReplica, _payload: object) -> Empty:
         """Mark a replica for deletion, because the root leader knows that it has been removed."""

@@ -15,14 +15,18 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 import msgspec
+import trio
 
 from cfs.core import levels
-from cfs.core.errors import NotFound
+from cfs.core.errors import NotFound, Unavailable
 from cfs.core.formats import Format
 from cfs.core.kv import Reader
 from cfs.core.root import commands
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.vault import Vault
+
+SHIELD_S = 10.0
+"""Two log writes on the slowest disk with which a node still leads."""
 
 _T = TypeVar("_T")
 
@@ -76,6 +80,18 @@ class Stored(Generic[_T]):
         """Apply a function to the value, and return whether that changed it; durable on return."""
         async with self.locked() as value:
             return await self.put(change(value))
+
+    async def update_shielded(self, change: Callable[[_T], _T]) -> None:
+        """Do what `update` does, and delay a cancellation until that ends, for up to `SHIELD_S`.
+
+        A gateway's call ends after about 2 s. On a slow disk, its retries would never get through
+        the two log writes of a change. Raises Unavailable.
+        """
+        with trio.move_on_after(SHIELD_S, shield=True) as scope:
+            await self.update(change)
+        await trio.lowlevel.checkpoint_if_cancelled()  # an outdated call must not renew a lease
+        if scope.cancelled_caught:
+            raise Unavailable(f"the table {self._table.name} was not stored in time")
 
     async def follow(self, value: _T | None) -> None:
         """Adopt the primary site's value, unless its release sent none. Cheap if it is the same."""

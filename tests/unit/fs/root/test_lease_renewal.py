@@ -14,9 +14,9 @@ from tests.unit.fs.root.promises.stage import staged
 ADDRESS = "192.0.2.10"
 
 
-async def renews_address(stage):
+async def renews_address(stage, name="g"):
     beat = GatewayHeartbeat(version="", services=(), eligible=(ADDRESS,))
-    return (await stage.rpc("root.gateway", beat, "gateway", "g")).granted == (ADDRESS,)
+    return (await stage.rpc("root.gateway", beat, "gateway", name)).granted == (ADDRESS,)
 
 
 async def renews_shares(stage):
@@ -51,3 +51,61 @@ async def test_a_leader_without_its_own_lease_renews_only_after_asking_its_follo
         group.read_barrier = AsyncMock(side_effect=NotLeader("deposed", leader=2))
         with pytest.raises(NotLeader):
             await renews(stage)
+
+
+def slow_down_writes(stage, seconds=3):
+    propose = stage.replica.group.propose
+
+    async def slowly(data):
+        await trio.sleep(seconds)
+        return await propose(data)
+
+    stage.replica.group.propose = slowly
+
+
+@staged()
+async def test_short_attempts_obtain_leases_that_need_slow_log_writes(stage):
+    await stage.admin("gateway_address_add", address=ADDRESS)
+    slow_down_writes(stage)
+    obtained = set()
+
+    async def keep_trying(renews):
+        while True:
+            with trio.move_on_after(2):
+                if await renews(stage):
+                    obtained.add(renews)
+            await trio.sleep(0.2)
+
+    stage.nursery.start_soon(keep_trying, renews_address)
+    stage.nursery.start_soon(keep_trying, renews_shares)
+    await trio.sleep(30)
+    assert obtained == {renews_address, renews_shares}
+
+
+@staged()
+async def test_a_heartbeat_that_has_timed_out_registers_its_gateway_but_does_not_count(stage):
+    await stage.admin("gateway_address_add", address=ADDRESS)
+    slow_down_writes(stage)
+    with trio.move_on_after(2) as attempt:
+        await renews_address(stage)
+    assert attempt.cancelled_caught
+    (gateway,) = (await stage.server.status.build()).gateways
+    assert gateway.state != "up"
+
+
+@staged()
+async def test_a_leaving_gateway_hands_its_address_back_before_the_log_is_written(stage):
+    await grant_leases(stage)
+    await renews_address(stage, "other")
+    slow_down_writes(stage)
+
+    async def leave():
+        with trio.move_on_after(2):
+            beat = GatewayHeartbeat(version="", services=(), leaving=True)
+            await stage.rpc("root.gateway", beat, "gateway", "g")
+
+    stage.nursery.start_soon(leave)
+    await trio.sleep(0.1)
+    assert await renews_address(stage, "other")
+    await trio.sleep(7)
+    assert [gateway.name for gateway in (await stage.server.status.build()).gateways] == ["other"]
