@@ -25,8 +25,8 @@ from cfs.core.root import commands
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.vault import Vault
 
-SHIELD_S = 10.0
-"""Two log writes on the slowest disk with which a node still leads."""
+SHIELD_S = 20.0
+"""Two log writes, each behind another, on the slowest disk with which a node still leads."""
 
 _T = TypeVar("_T")
 
@@ -82,13 +82,15 @@ class Stored(Generic[_T]):
             return await self.put(change(value))
 
     async def update_shielded(self, change: Callable[[_T], _T]) -> None:
-        """Do what `update` does, and delay a cancellation until that ends, for up to `SHIELD_S`.
+        """Do what `update` does, but once it has begun, delay a cancellation for up to `SHIELD_S`.
 
         A gateway's call ends after about 2 s. On a slow disk, its retries would never get through
         the two log writes of a change. Raises Unavailable.
         """
-        with trio.move_on_after(SHIELD_S, shield=True) as scope:
-            await self.update(change)
+        async with self._vault.changing:
+            with trio.move_on_after(SHIELD_S, shield=True) as scope:
+                await self._replica.settle()  # as in `locked`
+                await self.put(change(self.get()))
         await trio.lowlevel.checkpoint_if_cancelled()  # an outdated call must not renew a lease
         if scope.cancelled_caught:
             raise Unavailable(f"the table {self._table.name} was not stored in time")

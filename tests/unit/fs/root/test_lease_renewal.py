@@ -66,7 +66,7 @@ def slow_down_writes(stage, seconds=3):
 @staged()
 async def test_short_attempts_obtain_leases_that_need_slow_log_writes(stage):
     await stage.admin("gateway_address_add", address=ADDRESS)
-    slow_down_writes(stage)
+    slow_down_writes(stage, seconds=6)
     obtained = set()
 
     async def keep_trying(renews):
@@ -78,7 +78,7 @@ async def test_short_attempts_obtain_leases_that_need_slow_log_writes(stage):
 
     stage.nursery.start_soon(keep_trying, renews_address)
     stage.nursery.start_soon(keep_trying, renews_shares)
-    await trio.sleep(30)
+    await trio.sleep(60)
     assert obtained == {renews_address, renews_shares}
 
 
