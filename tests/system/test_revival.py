@@ -573,9 +573,9 @@ def append_and_count(directory, done):
     return certain
 
 
-def commit_rows(path, done):
-    """Insert rows in transactions, reconnecting after errors; return the committed ones."""
-    committed, number = [], 0
+def commit_rows(path, committed, done):
+    """Insert rows in transactions, reconnecting after errors, and record the committed ones."""
+    number = 0
     while not done:
         with (
             contextlib.suppress(sqlite3.OperationalError),
@@ -587,31 +587,46 @@ def commit_rows(path, done):
                 database.execute("INSERT INTO rows VALUES (?, ?)", (str(path), number))
                 committed.append((str(path), number))
                 time.sleep(0.02)
-    return committed
+
+
+def await_commits(rows):
+    """Wait until each writer commits again. SQLite polls for its lock, so one may lag for long."""
+    before = {top: len(committed) for top, committed in rows.items()}
+
+    def lagging():
+        return [top for top, committed in rows.items() if len(committed) == before[top]]
+
+    until(lambda: not lagging(), seconds=60, what=lambda: f"a commit in {lagging()}")
 
 
 @pytest.mark.acceptance
 def test_nothing_durable_is_lost_or_repeated_under_random_kills(mount):
-    rng, done = random.Random(3), []
+    rng, done, rows = random.Random(3), [], {mount.point: [], mount.there: []}
     with contextlib.closing(sqlite3.connect(mount.there / "db")) as database:
         database.execute("CREATE TABLE rows (path, number)")
     with ThreadPoolExecutor() as pool:
         lines = pool.submit(append_and_count, mount.point, done)
-        rows = [pool.submit(commit_rows, top / "db", done) for top in (mount.point, mount.there)]
+        writers = [pool.submit(commit_rows, top / "db", rows[top], done) for top in rows]
         try:
             for number in range(full(100, 12)):
-                time.sleep(rng.random() + (keeper.STABLE_S if number % 5 == 0 else 0))
+                if number % 5 == 0:
+                    time.sleep(keeper.STABLE_S)
+                    await_commits(rows)
+                time.sleep(rng.random())
                 mount.crash()
+            await_commits(rows)
         finally:
             done.append(True)
+    for writer in writers:
+        writer.result()
     stored = [int(line) for line in (mount.there / "lines").read_bytes().split()]
     assert stored == sorted(set(stored))
     assert set(stored) >= set(lines.result()) != set()
     with contextlib.closing(sqlite3.connect(mount.there / "db")) as database:
         assert database.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
         found = set(database.execute("SELECT * FROM rows"))
-    for committed in rows:
-        assert found >= set(committed.result()) != set()
+    for committed in rows.values():
+        assert found >= set(committed) != set()
 
 
 def draw_numbers(path, drawn, done):
