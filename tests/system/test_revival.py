@@ -589,14 +589,14 @@ def commit_rows(path, committed, done):
                 time.sleep(0.02)
 
 
-def await_commits(rows):
-    """Wait until each writer commits again. SQLite polls for its lock, so one may lag for long."""
-    before = {top: len(committed) for top, committed in rows.items()}
+def await_progress(*results, by=1):
+    """Wait until each writer's list of results has grown. A writer may wait long for its lock."""
+    goals = [len(each) + by for each in results]
 
-    def lagging():
-        return [top for top, committed in rows.items() if len(committed) == before[top]]
+    def missing():
+        return [max(0, goal - len(each)) for goal, each in zip(goals, results, strict=True)]
 
-    until(lambda: not lagging(), seconds=60, what=lambda: f"a commit in {lagging()}")
+    until(lambda: not any(missing()), seconds=60, what=lambda: f"{missing()} more results")
 
 
 @pytest.mark.acceptance
@@ -611,10 +611,10 @@ def test_nothing_durable_is_lost_or_repeated_under_random_kills(mount):
             for number in range(full(100, 12)):
                 if number % 5 == 0:
                     time.sleep(keeper.STABLE_S)
-                    await_commits(rows)
+                    await_progress(*rows.values())
                 time.sleep(rng.random())
                 mount.crash()
-            await_commits(rows)
+            await_progress(*rows.values())
         finally:
             done.append(True)
     for writer in writers:
@@ -644,19 +644,15 @@ def draw_numbers(path, drawn, done):
 def test_mounts_that_begin_shifts_with_a_lock_survive_kills(mount):
     killed, spared, done = [], [], []
 
-    def await_progress():
-        goal = len(killed) + 30, len(spared) + 30
-        until(lambda: len(killed) > goal[0] and len(spared) > goal[1], seconds=60, what="both draw")
-
     (mount.there / "counter").write_bytes(bytes(8))
     with ThreadPoolExecutor() as pool:
         pool.submit(draw_numbers, mount.point / "counter", killed, done)
         pool.submit(draw_numbers, mount.there / "counter", spared, done)
         try:
             for _ in range(2):
-                await_progress()
+                await_progress(killed, spared, by=31)
                 mount.crash()
-            await_progress()
+            await_progress(killed, spared, by=31)
         finally:
             done.append(True)
     assert len({*killed, *spared}) == len(killed) + len(spared)

@@ -8,7 +8,8 @@ import trio
 from cfs.core.address_leases import TAKEOVER_S
 from cfs.core.api import smb
 from cfs.core.api.gateways import GatewayHeartbeat
-from cfs.core.errors import NotLeader
+from cfs.core.errors import NotLeader, Unavailable
+from cfs.fs.root.runtime.tables import SHIELD_S
 from tests.unit.fs.root.promises.stage import staged
 
 ADDRESS = "192.0.2.10"
@@ -91,6 +92,16 @@ async def test_a_heartbeat_that_has_timed_out_registers_its_gateway_but_does_not
     assert attempt.cancelled_caught
     (gateway,) = (await stage.server.status.build()).gateways
     assert gateway.state != "up"
+
+
+@staged()
+async def test_a_registration_on_a_hung_disk_ends_and_frees_the_tables(stage):
+    propose = stage.replica.group.propose
+    slow_down_writes(stage, seconds=10 * SHIELD_S)
+    with trio.fail_after(SHIELD_S + 1), pytest.raises(Unavailable, match="not stored in time"):
+        await renews_address(stage)
+    stage.replica.group.propose = propose
+    await grant_leases(stage)
 
 
 @staged()
