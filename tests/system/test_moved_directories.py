@@ -3,12 +3,14 @@
 import os
 import subprocess
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from tests.system.cluster import full, run, until
+from cfs.fs.gateway.fuse.kernel.signals import is_blocked
+from tests.system.cluster import full, paused, run, until
 
 
 @pytest.fixture(scope="module")
@@ -90,3 +92,24 @@ def test_getcwd_follows_the_rename_of_an_ancestor_unprompted(views):
         (there / "todo").rename(there / "later")
         cwd = Path(f"/proc/{idle.pid}/cwd")
         until(lambda: cwd.readlink() == here / "later/job", seconds=30, what=cwd.readlink)
+
+
+def test_a_caller_counts_as_blocked_by_a_lock_but_not_by_a_slow_daemon(cluster, views):
+    threads = []
+
+    def extend(fd):
+        threads.append(threading.get_native_id())
+        os.posix_fallocate(fd, 0, 1)  # takes the lock of the file before any request
+
+    def one_is_blocked():
+        return sorted(map(is_blocked, threads)) == [False, True]
+
+    with (
+        (views[0] / "file").open("wb") as file,
+        ThreadPoolExecutor() as pool,
+        paused(cluster.pid("client")),
+    ):
+        calls = [pool.submit(extend, file.fileno()) for _ in range(2)]
+        time.sleep(0.5)
+        until(one_is_blocked, seconds=10, what="one waits for the daemon, and one for its lock")
+    assert [call.result() for call in calls] == [None, None]

@@ -3,6 +3,7 @@
 import errno
 import os
 import stat
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -10,6 +11,7 @@ from cfs.core.errors import Refused
 from cfs.fs.gateway.fuse import attachment
 from cfs.fs.gateway.fuse.attachment import MountOptions, detach, others_allowed
 from cfs.fs.gateway.fuse.kernel import mountpoint
+from tests.system.cluster import until
 
 FUSERMOUNT = """#!/usr/bin/python3
 import os, socket, sys
@@ -64,3 +66,16 @@ def test_an_unprivileged_unmount_reports_ebusy(user, tmp_path):
     with pytest.raises(OSError, match="busy") as refused:
         detach(str(tmp_path))
     assert refused.value.errno == errno.EBUSY
+
+
+def test_a_child_is_listed_while_it_runs(tmp_path):
+    children, fifo = set(), tmp_path / "fifo"
+    os.mkfifo(fifo)
+    with ThreadPoolExecutor() as pool:
+        statement = "open(path, 'w').write(str(os.getpid()))"
+        call = pool.submit(attachment.call_own_mount, statement, str(fifo), children)
+        try:
+            listed = until(children.copy, seconds=30, what="the child is listed")
+        finally:
+            pid = int(fifo.read_text())
+    assert (listed, call.result(), children) == ({pid}, True, set())

@@ -23,7 +23,7 @@ adapter       lets a gateway wrap the dispatch table of its private mount
 overlay       lets it replace modes and extended attributes there
 prefetch      fills the page cache around random reads
 notify        sends cache notifications to the kernel
-signals       detects callers that are being killed
+signals       detects callers that are being killed or wait for a lock
 entries       timeouts and expiry of the kernel's cached directory entries
 aliases       evicts the old entry of a directory that another client moved
 moved_directories  moves the entry of such a directory while it is in use

@@ -28,14 +28,19 @@ from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import SNAPSHOT_BIT, inode_of
 from cfs.fs.gateway.fuse.attachment import call_own_mount, device_of
 from cfs.fs.gateway.fuse.kernel.aliases import Aliases
+from cfs.fs.gateway.fuse.kernel.signals import is_blocked
 from cfs.fs.gateway.fuse.working_directories import working_directories
 from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
+from cfs.net.tasks import open_tasks
 
 POLL_S = 1.0
 """The interval at which the paths of working directories are checked."""
-FOLLOW_S = 5.0
-"""How long a GETATTR waits for the lookup, which may need a lock that its caller holds."""
+FOLLOW_S = 120.0
+"""The longest wait of a GETATTR for the lookup, on a slow machine or in a huge directory."""
+BLOCKED_S = 5.0
+"""How long it waits while a lookup needs a lock in the kernel, which its own caller may hold."""
+SAMPLE_S = 0.25
 ATTEMPTS = 3
 """The kernel refuses to move an entry while the old parent or its rename lock is held."""
 PAUSE_S = 30.0
@@ -60,6 +65,7 @@ class MovedDirectories:
         self._paused: dict[int, tuple[int, float]] = {}
         """By directory: its parent when it could not be followed, and the end of the pause."""
         self._limiter = trio.CapacityLimiter(THREADS)
+        self._children: set[int] = set()
 
     def is_due(self, attr: Attr) -> bool:
         """Return whether the kernel may have a directory under another parent than `attr` has."""
@@ -81,9 +87,11 @@ class MovedDirectories:
         done = self._following[ino] = trio.Event()
         parent, followed = 0, False
         try:
-            with trio.move_on_after(FOLLOW_S):
+            async with open_tasks() as tasks:
+                tasks.start_soon(self._limit_wait, tasks.cancel_scope)
                 parent = (await self._files.getattr(ino)).parent
                 followed = await self._look_up(await self._ancestry(ino))
+                tasks.cancel_scope.cancel()
         except CfsError as error:  # it was removed, or has left a subdirectory mount
             LOG.debug("directory_not_followed", ino=ino, error=str(error))
         finally:
@@ -122,6 +130,18 @@ class MovedDirectories:
             if not self._is_paused(ino):
                 await self.follow(ino)
 
+    async def _limit_wait(self, wait: trio.CancelScope) -> None:
+        """Cancel a wait once it has lasted too long.
+
+        Any blocked child counts, because this lookup may wait for its thread or for its directory.
+        """
+        blocked_s = 0.0
+        with trio.move_on_after(FOLLOW_S):
+            while blocked_s < BLOCKED_S:
+                await trio.sleep(SAMPLE_S)
+                blocked_s += SAMPLE_S * any(map(is_blocked, self._children.copy()))
+        wait.cancel()
+
     def _is_paused(self, ino: int, parent: int | None = None) -> bool:
         known, until = self._paused.get(ino, (0, 0.0))
         return until > trio.current_time() and parent in {None, known}
@@ -154,10 +174,11 @@ class MovedDirectories:
     async def _look_up(self, names: dict[int, bytes]) -> bool:
         path = os.fsdecode(b"/".join((self._mountpoint, *reversed(names.values()))))
         self._aliases.relocating.update(names.keys())
+        call = functools.partial(call_own_mount, _LOOK_UP, path, self._children)
         try:
             for _ in range(ATTEMPTS):
                 if await trio.to_thread.run_sync(
-                    call_own_mount, _LOOK_UP, path, limiter=self._limiter, abandon_on_cancel=True
+                    call, limiter=self._limiter, abandon_on_cancel=True
                 ):
                     return all(map(self._aliases.name_of, names))
         except OSError as error:

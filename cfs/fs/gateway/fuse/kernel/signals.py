@@ -1,4 +1,4 @@
-"""Distinguishes callers that are ending from callers that got a non-fatal signal.
+"""Reads the state of callers, mainly to tell those that are ending from other interrupted ones.
 
 The kernel sends INTERRUPT for any signal. A local file system continues the operation, so programs
 with timers or child processes do not expect EINTR. Only a process that is ending must be released.
@@ -48,6 +48,14 @@ def process_of(task: int) -> int:
 def parent_of(task: int) -> int:
     """Return the id of a thread's parent process, or 0 if it is unknown."""
     return _number(_status(task), b"PPid:")
+
+
+def is_blocked(task: int) -> bool:
+    """Return whether a thread sleeps uninterruptibly, as it does for a lock in the kernel.
+
+    A thread that waits for a CPU or for the reply to its FUSE request is not blocked.
+    """
+    return b"\nState:\tD" in _status(task)
 
 
 def _all_are_ending(process: int) -> bool:
