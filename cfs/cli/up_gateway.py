@@ -14,6 +14,9 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from ipaddress import ip_address, ip_network
 from pathlib import Path
+from typing import Annotated, Literal
+
+import msgspec
 
 from cfs.cli import up_smb
 from cfs.cli.calls import call_admin
@@ -34,6 +37,7 @@ STOP_S = 60.0
 RELEASE_S = 5.0
 """How long the children of a killed gateway may keep its port."""
 _ALL_ADDRESSES = ("", "0.0.0.0", "::")  # noqa: S104 - binds nothing
+_Port = Annotated[int, msgspec.Meta(ge=1, le=65535)]
 
 
 def protocols(*, nfs: bool, smb: bool) -> list[str]:
@@ -95,7 +99,9 @@ def start(
     """
     directory = state / NAME
     file, output = directory / PORTS_FILE, directory / "log/output.log"
-    ports: dict[str, int] = json.loads(file.read_text()) if file.exists() else {}
+    ports = _read_ports(file, s3 or _s3_address(state))
+    if any(is_free((HOST, port)) for port in ports.values()):  # the file may have been edited
+        processes.stop(directory, timeout_s=STOP_S)
     if new := [protocol for protocol in requested if protocol not in ports]:
         if grant and "nfs" in new:
             _export_to_loopback(state / "admin")
@@ -124,6 +130,21 @@ def start(
         processes.start(arguments, directory, output)
         _wait_until_listening(directory, addresses, output)
     return hints
+
+
+def _read_ports(file: Path, s3: str) -> dict[str, int]:
+    """Return the ports by protocol. Raises Refused if an edit has made the file unusable."""
+    try:
+        text = file.read_text("utf-8-sig") if file.exists() else "{}"
+        ports = msgspec.json.decode(text, type=dict[Literal["nfs", "smb"], _Port])
+    except (msgspec.DecodeError, UnicodeError) as error:
+        raise Refused(
+            f'{file} is invalid ({error}); write it like {{"nfs": 2049, "smb": 4455}}'
+        ) from None
+    taken = [(HOST, port) for port in ports.values()] + ([_reachable(s3)] if s3 else [])
+    if len(set(taken)) < len(taken):
+        raise Refused(f"two of NFS, SMB and S3 have the same port; choose another in {file}")
+    return {str(protocol): port for protocol, port in ports.items()}
 
 
 def _nfs_hint(state: Path, port: int) -> str:

@@ -513,6 +513,32 @@ def test_another_program_at_a_saved_port_is_not_taken_for_the_gateway(
             up_gateway.start(tmp_path, (), "", int, "")
 
 
+@pytest.mark.parametrize(
+    "text",
+    ['{"nfs": 1,}', '{"nfs": 70000}', '{"nsf": 1}', '{"nfs": 1, "smb": 1}', '{"smb": 9000}', ""],
+)
+def test_an_unusable_file_of_ports_is_refused_by_name(tmp_path, text):
+    (tmp_path / up_gateway.NAME).mkdir()
+    (tmp_path / up_gateway.NAME / up_gateway.PORTS_FILE).write_text(text)
+    with pytest.raises(Refused, match=up_gateway.PORTS_FILE):
+        up_gateway.start(tmp_path, (), ":9000", int, "")
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_the_gateway_restarts_only_for_an_edited_port(tmp_path, monkeypatch, is_edited):
+    (tmp_path / up_gateway.NAME).mkdir()
+    monkeypatch.setattr(up_gateway, "processes", processes := Mock())
+    monkeypatch.setattr(up_gateway, "_nfs_hint", lambda _state, port: port)
+    with socket.create_server((up.HOST, 0)) as gateway:
+        port = gateway.getsockname()[1]
+        if is_edited:
+            gateway.close()
+        text = f'\ufeff{{"nfs": {port}}}\r\n'
+        (tmp_path / up_gateway.NAME / up_gateway.PORTS_FILE).write_text(text)
+        assert up_gateway.start(tmp_path, (), "", int, "") == [port]
+    assert processes.stop.called == is_edited
+
+
 def test_the_mount_commands_are_printed_if_the_cluster_does_not_answer(tmp_path, monkeypatch):
     def fail(*_):
         raise DeadlineExceeded("no leader")
