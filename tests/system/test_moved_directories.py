@@ -1,7 +1,9 @@
 """A directory that another mount has moved to a new parent is usable there, without ESTALE."""
 
+import contextlib
 import os
 import subprocess
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -37,28 +39,81 @@ def test_a_moved_directory_can_be_moved_again(views, target):
         assert (there / target / finished / "part").is_dir()
 
 
-def test_a_moved_directory_is_found_while_its_old_parent_is_busy(views):
-    here, there = views
+@contextlib.contextmanager
+def churned(directory, threads=1):
+    """Keep creating and removing files in a directory."""
     stop = threading.Event()
 
-    def churn():
+    def churn(pipe):
         for _ in range(100_000):
-            os.mkfifo(here / "todo/pipe")
-            (here / "todo/pipe").unlink()
+            os.mkfifo(pipe)
+            pipe.unlink()
             if stop.is_set():
                 break
 
-    with ThreadPoolExecutor() as pool:
-        churning = pool.submit(churn)
+    with ThreadPoolExecutor(threads) as pool:
+        churning = [pool.submit(churn, directory / f"pipe{n}") for n in range(threads)]
         try:
-            for name in map(str, range(full(200, 5))):
-                (here / "todo" / name).mkdir()
-                ino = (here / "todo" / name).stat().st_ino
-                (there / "todo" / name).rename(there / "doing" / name)
-                assert (here / "doing" / name).stat().st_ino == ino
+            yield
         finally:
             stop.set()
-        churning.result()
+    for each in churning:
+        each.result()
+
+
+@contextlib.contextmanager
+def working_in(directory):
+    """Yield the link in /proc to the working directory of an idle process."""
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, cwd=directory) as idle:
+        yield Path(f"/proc/{idle.pid}/cwd")
+
+
+def names_above(cwd):
+    return [path.name for path in (cwd / "..").iterdir()]
+
+
+def test_a_moved_directory_is_found_while_its_old_parent_is_busy(views):
+    here, there = views
+    with churned(here / "todo"):
+        for name in map(str, range(full(200, 5))):
+            (here / "todo" / name).mkdir()
+            ino = (here / "todo" / name).stat().st_ino
+            (there / "todo" / name).rename(there / "doing" / name)
+            assert (here / "doing" / name).stat().st_ino == ino
+
+
+@pytest.mark.parametrize("is_looked_up", [False, True])
+def test_dot_dot_is_right_while_many_programs_keep_the_old_parent_locked(views, is_looked_up):
+    here, there = views
+    (here / "todo/job").mkdir()
+    with working_in(here / "todo/job") as cwd, churned(here / "todo", threads=8):
+        (there / "todo/job").rename(there / "doing/job")
+        if is_looked_up:
+            os.access(here / "doing/job", os.F_OK)  # the kernel may refuse this with ESTALE
+        assert names_above(cwd) == ["job"]
+
+
+def test_dot_dot_follows_a_move_beyond_the_longest_path(views):
+    here, there = views
+    (here / "todo/job").mkdir()
+    descend = f"for _ in range(18): os.mkdir(n := {'x' * 250!r}); os.chdir(n)"
+    move = f"import os\n{descend}\nos.rename({str(there / 'todo/job')!r}, 'deep')"
+    with working_in(here / "todo/job") as cwd:
+        run(sys.executable, "-c", move, cwd=there / "doing")
+        assert names_above(cwd) == ["deep"]
+
+
+def test_dot_dot_follows_in_a_bind_mount_that_outlasts_its_mount_point(cluster, views, tmp_path):
+    _, there = views
+    (there / "todo/job").mkdir()
+    with cluster.mounted(cluster.mount.with_name("first")) as first, contextlib.ExitStack() as undo:
+        run("mount", "--bind", first / there.name, tmp_path)
+        undo.callback(run, "umount", "-il", tmp_path)
+        cwd = undo.enter_context(working_in(tmp_path / "todo/job"))
+        run("mount", "-t", "tmpfs", "cover", first)
+        undo.callback(run, "umount", first)
+        (there / "todo/job").rename(there / "doing/job")
+        assert names_above(cwd) == ["job"]
 
 
 def test_a_working_directory_follows_the_move(views):
@@ -88,10 +143,18 @@ def test_dot_dot_is_right_immediately_after_another_mount_moves_a_directory(view
 def test_getcwd_follows_the_rename_of_an_ancestor_unprompted(views):
     here, there = views
     (here / "todo/job").mkdir()
-    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, cwd=here / "todo/job") as idle:
+    with working_in(here / "todo/job") as cwd:
         (there / "todo").rename(there / "later")
-        cwd = Path(f"/proc/{idle.pid}/cwd")
         until(lambda: cwd.readlink() == here / "later/job", seconds=30, what=cwd.readlink)
+
+
+def test_getcwd_recovers_after_a_rename_that_was_undone(views):
+    here, there = views
+    with working_in(here / "todo") as cwd:
+        (there / "todo").rename(there / "later")
+        assert not (here / "todo").exists()
+        (there / "later").rename(there / "todo")
+        until(lambda: cwd.readlink() == here / "todo", seconds=30, what=cwd.readlink)
 
 
 def test_a_caller_counts_as_blocked_by_a_lock_but_not_by_a_slow_daemon(cluster, views):

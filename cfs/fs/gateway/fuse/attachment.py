@@ -105,30 +105,35 @@ async def raise_readahead(
             await knob.write_text(str(READAHEAD_KIB))
 
 
-def call_own_mount(statement: str, path: str, children: set[int] | None = None) -> bool:
+def call_own_mount(statement: str, path: str) -> bool:
     """Run a Python statement about `path` in a child process; return whether it succeeded.
 
     A daemon must never call its own mount, not even from a thread. Once it has read the request,
     that thread waits uninterruptibly for the reply. If the daemon is killed then, the thread keeps
     /dev/fuse open, and the mount hangs instead of failing. A child does not hold /dev/fuse.
-
-    The child's process id is in `children` while it runs.
     """
-    program = f"import os, sys; path = sys.argv[1]; {statement}"
-    quiet = subprocess.DEVNULL
-    children = set() if children is None else children
-    child = subprocess.Popen(  # noqa: S603 this interpreter and a fixed statement
-        [sys.executable, "-I", "-S", "-c", program, path],
-        stdin=quiet,
-        stdout=quiet,
-        stderr=quiet,
+    return run_child(statement, path, set()) == 0
+
+
+def run_child(statement: str, path: str, children: set[int]) -> int:
+    """Do what `call_own_mount` does, and return the exit code.
+
+    The child's process id is in `children` from before the statement begins until it exits.
+    """
+    program = f"import os, sys\npath = os.fsdecode(sys.stdin.buffer.read())\n{statement}"
+    with subprocess.Popen(  # noqa: S603 this interpreter and a fixed statement
+        [sys.executable, "-I", "-S", "-c", program],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
         start_new_session=True,
-    )
-    children.add(child.pid)
-    try:
-        return child.wait() == 0
-    finally:
-        children.discard(child.pid)
+    ) as child:
+        children.add(child.pid)
+        try:
+            child.communicate(os.fsencode(path))
+        finally:
+            children.discard(child.pid)
+    return child.returncode
 
 
 def is_dead(mountpoint: str) -> bool:

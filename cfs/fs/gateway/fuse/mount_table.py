@@ -69,6 +69,11 @@ def covered_paths(thread: int, device: str) -> dict[str, bytes]:
 
 def bind_mounts(device: str) -> dict[Mount, bytes]:
     """Find the mounts of parts of a file system in all visible namespaces, with a path to each."""
+    return {mount: path for mount, path in all_mounts(device).items() if mount.root != "/"}
+
+
+def all_mounts(device: str) -> dict[Mount, bytes]:
+    """Find the mounts of a file system in all visible namespaces, with a path to each."""
     found, views = {}, set()
     # This process is first, because kernel threads are in its namespace but see no mounts.
     for pid in (b"self", *filter(bytes.isdigit, os.listdir(b"/proc"))):  # noqa: PTH208 bytes
@@ -81,7 +86,7 @@ def bind_mounts(device: str) -> dict[Mount, bytes]:
                 views.add(view)
             wanted = b" %s " % device.encode()
             for mount in _parsed(b"\n".join(line for line in lines if wanted in line)):
-                if mount.device == device and mount.root != "/":
+                if mount.device == device:
                     found[mount] = b"/proc/%s/root%s" % (pid, os.fsencode(mount.point))
     return found
 

@@ -6,6 +6,8 @@ import ctypes
 import os
 from struct import Struct
 
+DROPPED = b" (deleted)"
+"""The end of a link in /proc to a directory whose entry the kernel has dropped."""
 _AT_FDCWD, _DONT_SYNC, _STATX_INO = -100, 0x4000, 0x100
 _STATX = Struct("=32xQ96xII112x")
 """The inode number, and the major and minor device number, in `struct statx`."""
@@ -13,14 +15,23 @@ _STATX = Struct("=32xQ96xII112x")
 _libc = ctypes.CDLL(None)
 
 
-def working_directories(device: str) -> set[int]:
-    """Return their `st_ino`; `device` is the mount's `major:minor`.
+def working_directories(device: str) -> dict[int, bool]:
+    """Return their `st_ino`, and whether the kernel has dropped their names, as after a removal.
 
-    Only the kernel's cached attributes are read, so no file system, not even this process's own
-    mount, gets a request. Processes in other pid namespaces may be invisible.
+    `device` is the mount's `major:minor`. Only the kernel's cached attributes are read, so no file
+    system, not even this process's own mount, gets a request. Processes in other pid namespaces may
+    be invisible.
     """
     pids = filter(bytes.isdigit, os.listdir(b"/proc"))  # noqa: PTH208 bytes
-    return {cached_inode(b"/proc/%s/cwd" % pid, device) for pid in pids} - {0}
+    links = (b"/proc/%s/cwd" % pid for pid in pids)
+    return {ino: _is_dropped(link) for link in links if (ino := cached_inode(link, device))}
+
+
+def _is_dropped(link: bytes) -> bool:
+    try:
+        return os.readlink(link).endswith(DROPPED)  # noqa: PTH115 bytes
+    except OSError:
+        return False
 
 
 def cached_inode(link: bytes, device: str) -> int:

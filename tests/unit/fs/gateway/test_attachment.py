@@ -73,9 +73,9 @@ def test_a_child_is_listed_while_it_runs(tmp_path):
     os.mkfifo(fifo)
     with ThreadPoolExecutor() as pool:
         statement = "open(path, 'w').write(str(os.getpid()))"
-        call = pool.submit(attachment.call_own_mount, statement, str(fifo), children)
+        call = pool.submit(attachment.run_child, statement, str(fifo), children)
         try:
             listed = until(children.copy, seconds=30, what="the child is listed")
         finally:
             pid = int(fifo.read_text())
-    assert (listed, call.result(), children) == ({pid}, True, set())
+    assert (listed, call.result(), children) == ({pid}, 0, set())

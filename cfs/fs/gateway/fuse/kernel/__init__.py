@@ -27,6 +27,7 @@ signals       detects callers that are being killed or wait for a lock
 entries       timeouts and expiry of the kernel's cached directory entries
 aliases       evicts the old entry of a directory that another client moved
 moved_directories  moves the entry of such a directory while it is in use
+lull          holds back changes of directories, so that the kernel can move an entry
 revalidation  holds path walks while a shard changes cached directory entries
 session       INIT, the read loop, blocked requests and interrupts
 relay         carries unanswered requests across a handover

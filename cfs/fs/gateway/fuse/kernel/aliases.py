@@ -56,6 +56,8 @@ class Aliases:
         """The working directories and their ancestors, which the kernel will not forget."""
         self.relocating: Counter[int] = Counter()
         """The directories that `moved_directories` is looking up, which are in use too."""
+        self.unconfirmed: set[int] = set()
+        """The directories whose entry the kernel may have refused to move to the recorded name."""
         self._names: dict[int, Name] = {}
         self._inodes: dict[Name, int] = {}
         self._evictions: dict[int, _Eviction] = {}
@@ -65,7 +67,16 @@ class Aliases:
     def given(self, attr: Attr, parent: int, name: bytes) -> None:
         """Record a directory entry that is returned to the kernel."""
         if stat.S_ISDIR(attr.mode) and attr.ino < SNAPSHOT_BIT and name not in DOTS:
+            if (known := self._names.get(attr.ino)) is not None and known[0] != parent:
+                self.unconfirmed.add(attr.ino)
             self._place(attr.ino, (parent, name))
+
+    def confirm(self, ino: int, name: Name) -> bool:
+        """Record that a lookup of a name has succeeded; return whether it found this directory."""
+        found = self._inodes.get(name) == ino
+        if found:
+            self.unconfirmed.discard(ino)
+        return found
 
     def renamed(self, old: Name, new: Name, *, exchange: bool = False) -> None:
         """Record a rename through this mount, for which the kernel moves its entries itself."""
@@ -78,6 +89,7 @@ class Aliases:
     def forgotten(self, ino: int) -> None:
         """Record that the kernel no longer caches an inode."""
         self._remove(ino)
+        self.unconfirmed.discard(ino)
         if eviction := self._evictions.pop(ino, None):
             eviction.forgotten.set()
 

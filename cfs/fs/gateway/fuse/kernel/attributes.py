@@ -74,10 +74,12 @@ class Attributes(Handlers):
         """Handle the FUSE GETATTR request."""
         ino, (flags, _, fh) = request.node, request.fields
         for_read = flags & GETATTR_FH
+        if self.replies.moves.lull.users and not for_read:
+            return self._after_lull(ino, request.pid)
         if not self.invalidator.pending(ino) and ino not in self.entries.guarded:
             attr = self.files.try_getattr(ino)
             if attr is not None and not for_read and stat.S_ISDIR(attr.mode):
-                return self._of_directory(attr)
+                return self._of_directory(attr, request.pid)
             if attr is not None and not (
                 self.invalidator.padding_hides(ino, attr.size)
                 or self.replies.moves.is_due(attr)
@@ -90,23 +92,27 @@ class Attributes(Handlers):
                 attr_s = 0.0 if self.replies.is_rough(attr) else self.files.trust_left_s(ino)
                 attr = self.replies.visible(attr)
                 return message.attributes(attr, attr_s, renumber=self.replies.renumber)
-        return self._getattr(ino, fh if for_read else None)
+        return self._getattr(ino, fh if for_read else None, request.pid)
 
-    def _of_directory(self, attr: Attr) -> HandlerResult:
+    def _of_directory(self, attr: Attr, thread: int) -> HandlerResult:
         """Answer the GETATTR that follows every change of a directory, which has no pages."""
         replies = self.replies
         if replies.moves.is_due(attr):
-            return self._getattr(attr.ino, None)
+            return self._getattr(attr.ino, None, thread)
         self.inodes.reported(attr)
         shown = attr if replies.overlay is None else replies.visible(attr)
         attr_s = self.files.trust_left_s(attr.ino)
         return message.attributes(shown, attr_s, renumber=replies.renumber)
 
-    async def _getattr(self, ino: int, fh: int | None) -> bytes:
+    async def _after_lull(self, ino: int, thread: int) -> bytes:
+        await self.replies.moves.lull.hold(thread)
+        return await self._getattr(ino, None, thread)
+
+    async def _getattr(self, ino: int, fh: int | None, thread: int) -> bytes:
         trusted = self.files.client.session.trusted(shard_of(Ino(ino)))
-        attr = await (self._exact(ino) if fh is None else self._settled(ino))
+        attr = await (self._exact(ino, thread) if fh is None else self._settled(ino, thread))
         if not trusted and self.invalidator.pending(ino):  # the lease turned out to be lost
-            attr = await self._settled(ino)
+            attr = await self._settled(ino, thread)
         if fh is not None and stat.S_ISREG(attr.mode):
             self.files.handle(fh).check_fence()
             await self.replies.force_size(attr)
@@ -115,36 +121,36 @@ class Attributes(Handlers):
         await self.invalidator.before_size(ino, attr.size)
         return self.attributes(attr)
 
-    async def _settled(self, ino: int) -> Attr:
+    async def _settled(self, ino: int, thread: int) -> Attr:
         """Return an inode's attributes once the kernel's pages and entries for it are current."""
         await self.entries.wait_for_changes(ino)
         if self.invalidator.pending(ino):
             await self.invalidator.settled(ino)
         attr = await self.files.getattr(ino)
         if self.replies.moves.is_due(attr):
-            await self.replies.moves.follow(ino)
+            await self.replies.moves.catch_up(ino, thread)
             attr = await self.files.getattr(ino)
         return attr
 
-    async def _exact(self, ino: int) -> Attr:
+    async def _exact(self, ino: int, thread: int) -> Attr:
         """Return `_settled` attributes whose allocated size includes the dirty pages.
 
         Collecting those is an invalidation, so the kernel passes the reply on to stat(2) without
         keeping it. Unless it has the size already, a mapping of that size would get SIGBUS, so the
         estimate must do.
         """
-        attr = await self._settled(ino)
+        attr = await self._settled(ino, thread)
         if not (self.replies.page_writes.is_estimate(attr) and self.replies.knows_size(ino)):
             return attr
         await self.replies.page_writes.collect_holes(ino)
-        return await self._settled(ino)
+        return await self._settled(ino, thread)
 
     def statx(self, request: Request) -> HandlerResult:
         """Handle the FUSE STATX request: the GETATTR fields plus the birth time."""
-        return self._statx(request.node)
+        return self._statx(request.node, request.pid)
 
-    async def _statx(self, ino: int) -> bytes:
-        attr = await self._exact(ino)
+    async def _statx(self, ino: int, thread: int) -> bytes:
+        attr = await self._exact(ino, thread)
         await self.invalidator.before_size(ino, attr.size)
         self.inodes.reported(attr)
         attr = self.replies.visible(attr)

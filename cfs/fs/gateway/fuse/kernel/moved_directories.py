@@ -7,6 +7,10 @@ process looks up the directory's new path.
 * A walk through `..` first checks the directory's permissions. The move recalled its lease, so that
   sends a GETATTR, which is answered after the lookup. `..` is therefore right immediately.
 * getcwd(2) sends no request, so the entries above all working directories are checked periodically.
+
+The kernel refuses the lookup while another call holds the old parent or the rename lock, so only
+the child's success proves the move. If the child does not get through, even in a `lull`, the
+GETATTR fails with ESTALE. The kernel then releases that caller's locks, and repeats its call once.
 """
 
 from __future__ import annotations
@@ -17,6 +21,7 @@ import functools
 import os
 import stat
 from collections import Counter
+from dataclasses import dataclass, field
 
 import trio
 
@@ -26,10 +31,13 @@ from cfs.core.errors import CfsError, FsError
 from cfs.core.ids import ALL_VOLUMES, ROOT_INO
 from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import SNAPSHOT_BIT, inode_of
-from cfs.fs.gateway.fuse.attachment import call_own_mount, device_of
+from cfs.fs.gateway.fuse.attachment import device_of, run_child
 from cfs.fs.gateway.fuse.kernel.aliases import Aliases
+from cfs.fs.gateway.fuse.kernel.entries import Name
+from cfs.fs.gateway.fuse.kernel.lull import Lull
 from cfs.fs.gateway.fuse.kernel.signals import is_blocked
-from cfs.fs.gateway.fuse.working_directories import working_directories
+from cfs.fs.gateway.fuse.mount_table import all_mounts
+from cfs.fs.gateway.fuse.working_directories import DROPPED, working_directories
 from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.tasks import open_tasks
@@ -41,14 +49,41 @@ FOLLOW_S = 120.0
 BLOCKED_S = 5.0
 """How long it waits while a lookup needs a lock in the kernel, which its own caller may hold."""
 SAMPLE_S = 0.25
-ATTEMPTS = 3
-"""The kernel refuses to move an entry while the old parent or its rename lock is held."""
+ATTEMPTS = 8
+"""How often the lookup of one path may fail. The directory may have left it, and returned."""
 PAUSE_S = 30.0
-"""How long a directory that could not be followed is left alone, unless it moves again."""
+"""How long a directory whose path is out of reach is left alone, unless it moves again."""
 PAUSES_MAX = 4096
 DEPTH_MAX = 2048
 THREADS = 4
-_LOOK_UP = "os.open(path, os.O_PATH | os.O_NOFOLLOW)"
+_LOOK_UP = """
+import errno, time
+def enter(name, parent):
+    deadline = time.monotonic() + 0.5
+    while True:
+        try:
+            return os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent)
+        except OSError as error:
+            if error.errno != errno.ESTALE or time.monotonic() > deadline:
+                sys.exit(error.errno)
+top, *names = path.split("\\0")
+at = os.open(top, os.O_PATH)
+for name in names:
+    at, parent = enter(name, at), at
+    os.close(parent)
+"""
+"""Opens one name at a time, because the path may exceed PATH_MAX. It exits with the errno."""
+
+
+@dataclass(slots=True)
+class _Following:
+    """One effort to move a directory's entry, which all its callers share."""
+
+    done: trio.Event = field(default_factory=trio.Event)
+    is_complete: bool = False
+    """False if its first caller was killed meanwhile."""
+    is_stuck: bool = True
+    """The path is within reach, but the lookup did not get through in time."""
 
 
 class MovedDirectories:
@@ -57,11 +92,13 @@ class MovedDirectories:
     def __init__(self, files: Files, aliases: Aliases) -> None:
         self.inherited = False
         """The kernel caches directories whose names only the previous daemon knew."""
+        self.lull = Lull()
         self._files = files
         self._aliases = aliases
         self._mountpoint = b""
+        self._device: str | None = None
         self._root: int = ROOT_INO
-        self._following: dict[int, trio.Event] = {}
+        self._following: dict[int, _Following] = {}
         self._paused: dict[int, tuple[int, float]] = {}
         """By directory: its parent when it could not be followed, and the end of the pause."""
         self._limiter = trio.CapacityLimiter(THREADS)
@@ -76,46 +113,80 @@ class MovedDirectories:
         if name is None:
             moved = self.inherited and ino != self._root and ino < SNAPSHOT_BIT
         else:
-            moved = name[0] != attr.parent
+            moved = name[0] != attr.parent or ino in self._aliases.unconfirmed
         return moved and bool(attr.nlink) and not self._is_paused(ino, attr.parent)
 
-    async def follow(self, ino: int) -> None:
-        """Make the kernel move a directory's entry to its current path, if this mount has that."""
-        if (running := self._following.get(ino)) is not None:
-            await running.wait()
+    async def catch_up(self, ino: int, thread: int) -> None:
+        """Wait until a directory's entry is at its current path, if this mount has that.
+
+        Raises FsError with ESTALE if the entry could not be moved in time.
+        """
+        if thread in self._children:  # it would wait for a lookup that may be waiting for it
             return
-        done = self._following[ino] = trio.Event()
-        parent, followed = 0, False
+        outdated = self._following.get(ino)
+        while self.is_due(await self._files.getattr(ino)):
+            following = await self._follow(ino)
+            if following.is_complete and following.is_stuck:
+                raise FsError(errno.ESTALE)
+            if following.is_complete and following is not outdated:
+                return
+
+    async def _follow(self, ino: int) -> _Following:
+        if (following := self._following.get(ino)) is not None:
+            await following.done.wait()
+            return following
+        following = self._following[ino] = _Following()
         try:
             async with open_tasks() as tasks:
                 tasks.start_soon(self._limit_wait, tasks.cancel_scope)
-                parent = (await self._files.getattr(ino)).parent
-                followed = await self._look_up(await self._ancestry(ino))
+                following.is_stuck = await self._try_to_move(ino) == errno.ESTALE
                 tasks.cancel_scope.cancel()
-        except CfsError as error:  # it was removed, or has left a subdirectory mount
-            LOG.debug("directory_not_followed", ino=ino, error=str(error))
+            following.is_complete = True
         finally:
             del self._following[ino]
-            done.set()
+            following.done.set()
+        return following
+
+    async def _try_to_move(self, ino: int) -> int:
+        """Look up a directory's current path, and return the errno of the last attempt, or 0."""
+        parent, error = 0, 0
+        failures: Counter[tuple[Name, ...]] = Counter()
+        try:
+            while error != errno.EACCES and max(failures.values(), default=0) < ATTEMPTS:
+                parent = (await self._files.getattr(ino)).parent
+                names = await self._ancestry(ino)
+                with self.lull.kept() if error == errno.ESTALE else contextlib.nullcontext():
+                    error = await self._look_up(names)
+                if not error:
+                    break
+                failures[tuple(names.values())] += 1
+        except CfsError as reason:  # it was removed, or has left a subdirectory mount
+            LOG.debug("directory_not_followed", ino=ino, error=str(reason))
+            error = errno.ENOENT
         self._paused.pop(ino, None)
-        if not followed:
+        if error not in {0, errno.ESTALE}:
             self._paused[ino] = parent, trio.current_time() + PAUSE_S
             if len(self._paused) > PAUSES_MAX:
                 del self._paused[next(iter(self._paused))]
+        return error
 
     async def run(self, mountpoint: str, root: int) -> None:
         """Check the paths of working directories periodically, until cancelled."""
         self._mountpoint, self._root = os.fsencode(mountpoint), root
-        if (device := device_of(mountpoint)) is not None:
-            check = functools.partial(self._check, device)
+        self._device = device_of(mountpoint)
+        if self._device is not None:
+            check = functools.partial(self._check, self._device)
             await run_periodically(check, POLL_S, wait_first=True)
 
     async def _check(self, device: str) -> None:
         numbers = await trio.to_thread.run_sync(working_directories, device, abandon_on_cancel=True)
         entries: dict[int, tuple[int, bytes]] = {}
         unknown = set()
-        for number in numbers:
+        for number, is_dropped in numbers.items():
             ino = inode_of(number)
+            name = self._aliases.name_of(ino)
+            if is_dropped and name is not None and not name[1].endswith(DROPPED):
+                unknown.add(ino)  # a lookup has failed while it had another name
             while ino not in entries and (name := self._aliases.name_of(ino)) is not None:
                 entries[ino], ino = name, name[0]
             if ino not in entries and ino != self._root and ino < SNAPSHOT_BIT:
@@ -126,9 +197,9 @@ class MovedDirectories:
         except CfsError as error:
             LOG.debug("entries_not_checked", error=str(error))
             return
-        for ino in moved | unknown:
+        for ino in moved | unknown | (entries.keys() & self._aliases.unconfirmed):
             if not self._is_paused(ino):
-                await self.follow(ino)
+                await self._follow(ino)
 
     async def _limit_wait(self, wait: trio.CancelScope) -> None:
         """Cancel a wait once it has lasted too long.
@@ -146,15 +217,15 @@ class MovedDirectories:
         known, until = self._paused.get(ino, (0, 0.0))
         return until > trio.current_time() and parent in {None, known}
 
-    async def _ancestry(self, ino: int) -> dict[int, bytes]:
+    async def _ancestry(self, ino: int) -> dict[int, Name]:
         """Return the names of a directory and of its ancestors below the mount's root."""
-        names: dict[int, bytes] = {}
+        names: dict[int, Name] = {}
         while ino != self._root:
             attr = await self._files.getattr(ino)
             is_outside = ino == self._files.client.root
             if is_outside or not attr.nlink or ino in names or len(names) >= DEPTH_MAX:
                 raise FsError(errno.ENOENT)
-            names[ino], ino = await self._name_in(attr.parent, ino), attr.parent
+            names[ino], ino = (attr.parent, await self._name_in(attr.parent, ino)), attr.parent
         return names
 
     async def _name_in(self, parent: int, ino: int) -> bytes:
@@ -171,18 +242,38 @@ class MovedDirectories:
                         return listed.name
         raise FsError(errno.ENOENT)
 
-    async def _look_up(self, names: dict[int, bytes]) -> bool:
-        path = os.fsdecode(b"/".join((self._mountpoint, *reversed(names.values()))))
+    async def _look_up(self, names: dict[int, Name]) -> int:
+        """Look up an ancestry in a child, and return an errno, or 0 if its entries are in place."""
+        path = [name for _, name in reversed(names.values())]
         self._aliases.relocating.update(names.keys())
-        call = functools.partial(call_own_mount, _LOOK_UP, path, self._children)
         try:
-            for _ in range(ATTEMPTS):
-                if await trio.to_thread.run_sync(
-                    call, limiter=self._limiter, abandon_on_cancel=True
-                ):
-                    return all(map(self._aliases.name_of, names))
+            top, depth = await trio.to_thread.run_sync(self._top_of, path, abandon_on_cancel=True)
+            route = os.fsdecode(b"\0".join((top, *path[depth:])))
+            call = functools.partial(run_child, _LOOK_UP, route, self._children)
+            code = await trio.to_thread.run_sync(
+                call, limiter=self._limiter, abandon_on_cancel=True
+            )
         except OSError as error:
             LOG.warning("directory_not_followed", error=str(error))
+            return errno.EAGAIN
         finally:
             self._aliases.relocating -= Counter(names.keys())
-        return False
+        if code:
+            return code
+        passed = list(names.items())[: len(path) - depth]
+        missed = [ino for ino, name in passed if not self._aliases.confirm(ino, name)]
+        return errno.ENOENT if missed else 0
+
+    def _top_of(self, path: list[bytes]) -> tuple[bytes, int]:
+        """Return a mount point above a path, and its depth in that path. Raises FsError.
+
+        Bind mounts and containers can outlast the first mount point.
+        """
+        if self._device is None or device_of(os.fsdecode(self._mountpoint)) == self._device:
+            return self._mountpoint, 0
+        covered = b"/proc/self/root" + self._mountpoint
+        for mount, point in all_mounts(self._device).items():
+            root = [name for name in os.fsencode(mount.root).split(b"/") if name]
+            if path[:-1][: len(root)] == root and point != covered:
+                return point, len(root)
+        raise FsError(errno.ENOENT)

@@ -179,6 +179,7 @@ class Operations:
             Opcode.COPY_FILE_RANGE_64: spans.copy_file_range,
         }
         table |= {opcode: self._after_lookup(table[opcode]) for opcode in AFTER_LOOKUP}
+        table = self.replies.moves.lull.watching(table)
         if names_programs:
             table = with_programs(table, self.replies.files.handles, self._heirs)
         return with_revalidation(table, self.replies.entries, self._start)

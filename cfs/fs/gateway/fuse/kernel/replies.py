@@ -72,11 +72,12 @@ class Replies:
     def attr_s(self, ino: int) -> float:
         """Return the cache timeout, in seconds, for attributes about to be sent to the kernel."""
         unsettled = self.invalidator.pending(ino) or ino in self.entries.guarded
-        return 0.0 if unsettled else self.files.trust_left_s(ino)
+        return 0.0 if unsettled or self.moves.lull.users else self.files.trust_left_s(ino)
 
     def entry_attr_s(self, ino: int, *, overwrites: bool = False) -> float:
         """Like `attr_s`, for a reply that an invalidation can overtake (`may_cache_reply`)."""
-        return self.attr_s(ino) if self.inodes.may_cache_reply(ino, overwrites=overwrites) else 0.0
+        may_cache = self.inodes.may_cache_reply(ino, overwrites=overwrites)
+        return self.attr_s(ino) if may_cache and ino not in self.aliases.unconfirmed else 0.0
 
     def visible(self, attr: Attr, parent: int = 0) -> Attr:
         """Return the attributes to send to the kernel, with an entry of `parent` if that is set."""
@@ -158,7 +159,7 @@ class Replies:
         return message.entry(
             self.visible(attr, parent),
             self.entry_s(parent, name, ino, raced=raced, is_directory=stat.S_ISDIR(attr.mode)),
-            attr_s,
+            0.0 if ino in self.aliases.unconfirmed else attr_s,
             renumber=self.renumber,
         )
 

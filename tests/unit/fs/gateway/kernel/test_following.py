@@ -1,5 +1,6 @@
-"""A GETATTR waits for a slow lookup of a moved directory, but not for one that it may block."""
+"""A GETATTR waits until a moved directory's entry is in place, or fails if that is stuck."""
 
+import errno
 import stat
 from types import SimpleNamespace
 
@@ -7,62 +8,199 @@ import pytest
 import trio
 import trio.testing
 
+from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
 from cfs.fs.gateway.fuse.kernel import moved_directories
 from cfs.fs.gateway.fuse.kernel.aliases import Aliases
-from cfs.fs.gateway.fuse.kernel.moved_directories import BLOCKED_S, FOLLOW_S, PAUSE_S
+from cfs.fs.gateway.fuse.kernel.lull import HOLD_S, Lull
+from cfs.fs.gateway.fuse.kernel.moved_directories import ATTEMPTS, BLOCKED_S, FOLLOW_S, PAUSE_S
+from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 
-OLD_PARENT, CHILD = 7, 4242
-MOVED = SimpleNamespace(ino=9, parent=ROOT_INO, mode=stat.S_IFDIR, nlink=2, volume=0)
+JOB, TODO, DOING, DONE = 9, 10, 11, 12
+NAMES = {JOB: "job", TODO: "todo", DOING: "doing", DONE: "done"}
+CALLER, CHILD = 100, 4242
 
 
-def follow(monkeypatch, *, cluster_s=0.0, child_s=0.0, blocked=False):
-    """Return the length of the wait, and whether the kernel's entry had moved by its end."""
-    aliases = Aliases()
-    aliases.given(MOVED, OLD_PARENT, b"job")
+def run(main):
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
-    async def getattr_(_ino):
-        return MOVED
 
-    async def lookup(_parent, _name):
-        await trio.sleep(cluster_s)
-        return MOVED
+class Stage:
+    """A cluster in which `job` has moved from `todo` to `doing`, and a kernel that lags behind."""
 
-    async def call_own_mount(_statement, path, children):
-        assert path == "/mnt/job"
+    def __init__(self):
+        self.parent, self.kernel_parent = DOING, TODO
+        self.cluster_s, self.child_s, self.is_blocked = 0, 0, False
+        self.errors, self.lulls = [], []
+        self.client = SimpleNamespace(root=ROOT_INO)
+        self.aliases = Aliases()
+        self.aliases.given(self.attr(JOB), TODO, b"job")
+        self.moves = moved_directories.MovedDirectories(self, self.aliases)
+
+    def attr(self, ino):
+        parent = self.parent if ino == JOB else ROOT_INO
+        return SimpleNamespace(ino=ino, parent=parent, mode=stat.S_IFDIR, nlink=2, volume=0)
+
+    async def getattr(self, ino):
+        return self.attr(ino)
+
+    async def lookup(self, _parent, name):
+        return self.attr(next(ino for ino in NAMES if NAMES[ino] == name.decode()))
+
+    async def pages(self, _parent, plain):
+        await trio.sleep(self.cluster_s)
+        yield [SimpleNamespace(ino=ino, name=name.encode()) for ino, name in NAMES.items()]
+
+    async def run_child(self, _statement, route, children):
         children.add(CHILD)
-        await trio.sleep(child_s)
-        aliases.given(MOVED, ROOT_INO, b"job")
-        return True
+        self.lulls.append(self.moves.lull.users)
+        parent = self.parent
+        if route != f"/mnt\0{NAMES[parent]}\0job":
+            return errno.ENOENT
+        self.aliases.given(self.attr(parent), ROOT_INO, NAMES[parent].encode())
+        self.aliases.given(self.attr(JOB), parent, b"job")
+        await trio.sleep(self.child_s)
+        if self.errors:
+            return self.errors.pop(0)
+        self.kernel_parent = parent
+        return 0
+
+    async def catch_up(self, thread=CALLER):
+        await self.moves.run("/mnt", ROOT_INO)
+        await self.moves.catch_up(JOB, thread)
+
+    async def fail_to_catch_up(self):
+        with pytest.raises(FsError) as raised:
+            await self.catch_up()
+        assert raised.value.errno == errno.ESTALE
+        assert self.is_due
+
+    @property
+    def is_due(self):
+        return self.moves.is_due(self.attr(JOB))
+
+
+@pytest.fixture
+def stage(monkeypatch):
+    async def run_sync(function, *arguments, **_options):
+        result = function(*arguments)
+        return result if arguments else await result
+
+    stage = Stage()
+    monkeypatch.setattr(moved_directories, "device_of", lambda _mountpoint: None)
+    monkeypatch.setattr(moved_directories, "run_child", stage.run_child)
+    monkeypatch.setattr(moved_directories, "is_blocked", lambda _pid: stage.is_blocked)
+    monkeypatch.setattr(trio.to_thread, "run_sync", run_sync)
+    return stage
+
+
+@pytest.mark.parametrize("slow", ["cluster_s", "child_s"])
+def test_a_slow_lookup_is_awaited(stage, slow):
+    setattr(stage, slow, 4 * BLOCKED_S)
+    run(stage.catch_up)
+    assert (stage.kernel_parent, stage.lulls) == (DOING, [0])
+
+
+@pytest.mark.parametrize(
+    ("slow", "is_blocked", "limit_s"),
+    [("cluster_s", False, FOLLOW_S), ("child_s", False, FOLLOW_S), ("child_s", True, BLOCKED_S)],
+)
+def test_a_call_fails_rather_than_wait_for_ever_or_use_the_old_parent(
+    stage, slow, is_blocked, limit_s
+):
+    async def main():
+        await stage.fail_to_catch_up()
+        assert trio.current_time() == limit_s
+
+    setattr(stage, slow, 2 * FOLLOW_S)
+    stage.is_blocked = is_blocked
+    run(main)
+
+
+def test_a_move_that_the_kernel_refuses_stays_due_and_is_repeated_in_a_lull(stage):
+    async def main():
+        await stage.fail_to_catch_up()
+        await stage.catch_up()
+        assert (stage.kernel_parent, stage.is_due) == (DOING, False)
+
+    stage.errors = [errno.ESTALE] * ATTEMPTS
+    run(main)
+    assert stage.lulls == [0, *[1] * (ATTEMPTS - 1), 0]
+
+
+@pytest.mark.parametrize("errors", [[errno.EACCES], [errno.ENOENT] * ATTEMPTS])
+def test_a_directory_whose_path_is_out_of_reach_stays_usable(stage, errors):
+    async def main():
+        await stage.catch_up()
+        assert (stage.kernel_parent, stage.is_due) == (TODO, False)
+        await trio.sleep(PAUSE_S)
+        assert stage.is_due
+
+    stage.errors = list(errors)
+    run(main)
+    assert len(stage.lulls) == len(errors)
+
+
+def test_a_second_move_during_the_search_for_the_path_is_followed(stage):
+    async def main():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(stage.catch_up)
+            await trio.sleep(1)
+            stage.parent = DONE
+
+    stage.cluster_s = 2
+    run(main)
+    assert stage.kernel_parent == DONE
+
+
+@pytest.mark.parametrize("is_first_killed", [False, True])
+def test_a_call_does_not_rely_on_a_lookup_from_before_it(stage, is_first_killed):
+    async def first():
+        with trio.move_on_after(1.5 if is_first_killed else FOLLOW_S):
+            await stage.catch_up()
 
     async def main():
-        files = SimpleNamespace(getattr=getattr_, lookup=lookup, client=SimpleNamespace(root=1))
-        moves = moved_directories.MovedDirectories(files, aliases)
-        await moves.run("/mnt", ROOT_INO)
-        assert moves.is_due(MOVED)
-        await moves.follow(MOVED.ino)
-        result = trio.current_time(), aliases.name_of(MOVED.ino)[0] == ROOT_INO
-        assert not moves.is_due(MOVED)
-        await trio.sleep(PAUSE_S + 1)
-        assert moves.is_due(MOVED) != result[1]
-        return result
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(first)
+            await trio.sleep(1)
+            stage.parent = DONE
+            await stage.catch_up(CALLER + 1)
+            assert stage.kernel_parent == DONE
 
-    monkeypatch.setattr(moved_directories, "device_of", lambda _mountpoint: None)
-    monkeypatch.setattr(moved_directories, "call_own_mount", call_own_mount)
-    monkeypatch.setattr(moved_directories, "is_blocked", lambda pid: blocked and pid == CHILD)
-    monkeypatch.setattr(trio.to_thread, "run_sync", lambda call, **_options: call())
-    return trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    stage.child_s = 2
+    run(main)
 
 
-@pytest.mark.parametrize("slow", ["cluster_s", "child_s"])
-def test_a_slow_lookup_is_awaited(monkeypatch, slow):
-    assert follow(monkeypatch, **{slow: 4 * BLOCKED_S}) == (4 * BLOCKED_S, True)
+def test_a_child_does_not_wait_for_a_lookup(stage):
+    async def main():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(stage.catch_up)
+            await trio.sleep(1)
+            await stage.catch_up(CHILD)
+            assert trio.current_time() == 1
+
+    stage.child_s = 2
+    run(main)
 
 
-def test_a_lookup_that_waits_for_a_lock_is_given_up_soon(monkeypatch):
-    assert follow(monkeypatch, child_s=4 * BLOCKED_S, blocked=True) == (BLOCKED_S, False)
+@pytest.mark.parametrize(
+    ("changer", "asker", "lull_s", "held_s"),
+    [(7, 7, 1, 1), (7, 7, 9, HOLD_S), (7, 8, 1, 0), (0, 0, 1, 0)],
+)
+def test_a_lull_holds_only_a_thread_that_has_made_a_change(changer, asker, lull_s, held_s):
+    lull = Lull()
+    mkdir = lull.watching(dict.fromkeys(Opcode, lambda _request: b"made"))[Opcode.MKDIR]
 
+    async def ask():
+        await lull.hold(asker)
+        assert trio.current_time() == held_s
 
-@pytest.mark.parametrize("slow", ["cluster_s", "child_s"])
-def test_no_lookup_is_awaited_for_ever(monkeypatch, slow):
-    assert follow(monkeypatch, **{slow: 2 * FOLLOW_S}) == (FOLLOW_S, False)
+    async def main():
+        mkdir(SimpleNamespace(pid=asker))  # before the lull
+        async with trio.open_nursery() as nursery:
+            with lull.kept():
+                assert mkdir(SimpleNamespace(pid=changer)) == b"made"
+                nursery.start_soon(ask)
+                await trio.sleep(lull_s)
+
+    run(main)
