@@ -33,7 +33,6 @@ from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import SNAPSHOT_BIT, inode_of
 from cfs.fs.gateway.fuse.attachment import device_of, run_child
 from cfs.fs.gateway.fuse.kernel.aliases import Aliases
-from cfs.fs.gateway.fuse.kernel.entries import Name
 from cfs.fs.gateway.fuse.kernel.lull import Lull
 from cfs.fs.gateway.fuse.kernel.signals import is_blocked
 from cfs.fs.gateway.fuse.mount_table import all_mounts
@@ -50,7 +49,7 @@ BLOCKED_S = 5.0
 """How long it waits while a lookup needs a lock in the kernel, which its own caller may hold."""
 SAMPLE_S = 0.25
 ATTEMPTS = 8
-"""How often the lookup of one path may fail. The directory may have left it, and returned."""
+"""How often the lookup of a path may fail while none of its directories seems to move."""
 PAUSE_S = 30.0
 """How long a directory whose path is out of reach is left alone, unless it moves again."""
 PAUSES_MAX = 4096
@@ -150,17 +149,18 @@ class MovedDirectories:
     async def _try_to_move(self, ino: int) -> int:
         """Look up a directory's current path, and return the errno of the last attempt, or 0."""
         parent, error = 0, 0
-        failures: Counter[tuple[Name, ...]] = Counter()
+        failures: Counter[tuple[object, ...]] = Counter()
         try:
             while error != errno.EACCES and max(failures.values(), default=0) < ATTEMPTS:
+                await trio.lowlevel.checkpoint()
                 parent = (await self._files.getattr(ino)).parent
-                names = await self._ancestry(ino)
+                ancestry = await self._ancestry(ino)
                 with self.lull.kept() if error == errno.ESTALE else contextlib.nullcontext():
-                    error = await self._look_up(names)
+                    error = await self._look_up(ancestry)
                 if not error:
                     break
-                failures[tuple(names.values())] += 1
-        except CfsError as reason:  # it was removed, or has left a subdirectory mount
+                failures[tuple(map(_place, ancestry))] += 1
+        except CfsError as reason:
             LOG.debug("directory_not_followed", ino=ino, error=str(reason))
             error = errno.ENOENT
         self._paused.pop(ino, None)
@@ -217,16 +217,19 @@ class MovedDirectories:
         known, until = self._paused.get(ino, (0, 0.0))
         return until > trio.current_time() and parent in {None, known}
 
-    async def _ancestry(self, ino: int) -> dict[int, Name]:
-        """Return the names of a directory and of its ancestors below the mount's root."""
-        names: dict[int, Name] = {}
+    async def _ancestry(self, ino: int) -> list[Attr]:
+        """Return a directory and its ancestors below the mount's root.
+
+        Raises FsError if it was removed, or has left a subdirectory mount.
+        """
+        found: list[Attr] = []
         while ino != self._root:
             attr = await self._files.getattr(ino)
-            is_outside = ino == self._files.client.root
-            if is_outside or not attr.nlink or ino in names or len(names) >= DEPTH_MAX:
+            if ino == self._files.client.root or not attr.nlink or len(found) >= DEPTH_MAX:
                 raise FsError(errno.ENOENT)
-            names[ino], ino = (attr.parent, await self._name_in(attr.parent, ino)), attr.parent
-        return names
+            found.append(attr)
+            ino = attr.parent
+        return found
 
     async def _name_in(self, parent: int, ino: int) -> bytes:
         if parent == ROOT_INO and (await self._files.getattr(ino)).volume == ALL_VOLUMES:
@@ -242,8 +245,12 @@ class MovedDirectories:
                         return listed.name
         raise FsError(errno.ENOENT)
 
-    async def _look_up(self, names: dict[int, Name]) -> int:
+    async def _look_up(self, ancestry: list[Attr]) -> int:
         """Look up an ancestry in a child, and return an errno, or 0 if its entries are in place."""
+        try:
+            names = {a.ino: (a.parent, await self._name_in(a.parent, a.ino)) for a in ancestry}
+        except FsError as error:  # one of them has moved again
+            return error.errno
         path = [name for _, name in reversed(names.values())]
         self._aliases.relocating.update(names.keys())
         try:
@@ -277,3 +284,8 @@ class MovedDirectories:
             if path[:-1][: len(root)] == root and point != covered:
                 return point, len(root)
         raise FsError(errno.ENOENT)
+
+
+def _place(attr: Attr) -> tuple[int, int]:
+    """Return a value that a rename of a directory changes, but a change of its entries does not."""
+    return attr.parent, attr.ctime_ns if attr.ctime_ns != attr.mtime_ns else 0

@@ -31,7 +31,7 @@ class Stage:
     def __init__(self):
         self.parent, self.kernel_parent = DOING, TODO
         self.cluster_s, self.child_s, self.is_blocked = 0, 0, False
-        self.errors, self.lulls = [], []
+        self.errors, self.lulls, self.is_moving = [], [], False
         self.client = SimpleNamespace(root=ROOT_INO)
         self.aliases = Aliases()
         self.aliases.given(self.attr(JOB), TODO, b"job")
@@ -39,17 +39,23 @@ class Stage:
 
     def attr(self, ino):
         parent = self.parent if ino == JOB else ROOT_INO
-        return SimpleNamespace(ino=ino, parent=parent, mode=stat.S_IFDIR, nlink=2, volume=0)
+        times = {"ctime_ns": len(self.lulls), "mtime_ns": 0 if self.is_moving else len(self.lulls)}
+        return SimpleNamespace(
+            ino=ino, parent=parent, mode=stat.S_IFDIR, nlink=2, volume=0, **times
+        )
 
     async def getattr(self, ino):
         return self.attr(ino)
 
-    async def lookup(self, _parent, name):
+    async def lookup(self, parent, name):
+        if parent != self.parent and name == b"job":
+            raise FsError(errno.ENOENT)
         return self.attr(next(ino for ino in NAMES if NAMES[ino] == name.decode()))
 
-    async def pages(self, _parent, plain):
+    async def pages(self, parent, plain):
         await trio.sleep(self.cluster_s)
-        yield [SimpleNamespace(ino=ino, name=name.encode()) for ino, name in NAMES.items()]
+        inos = [ino for ino in NAMES if self.attr(ino).parent == parent]
+        yield [SimpleNamespace(ino=ino, name=NAMES[ino].encode()) for ino in inos]
 
     async def run_child(self, _statement, route, children):
         children.add(CHILD)
@@ -139,6 +145,12 @@ def test_a_directory_whose_path_is_out_of_reach_stays_usable(stage, errors):
     stage.errors = list(errors)
     run(main)
     assert len(stage.lulls) == len(errors)
+
+
+def test_a_path_that_is_left_and_resumed_many_times_is_not_out_of_reach(stage):
+    stage.errors, stage.is_moving = [errno.ENOENT] * 3 * ATTEMPTS, True
+    run(stage.catch_up)
+    assert stage.kernel_parent == DOING
 
 
 def test_a_second_move_during_the_search_for_the_path_is_followed(stage):
