@@ -10,16 +10,13 @@ so that every walk sends one.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
+from typing import TypeVar
 
 import trio
 
+from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
-
-if TYPE_CHECKING:
-    from cfs.fs.gateway.fuse.kernel.message import Request
-    from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult
 
 HOLD_S = 2.0
 """The longest delay of one request. A thread whose walk was cached may hold a lock after all."""
@@ -27,6 +24,9 @@ _CHANGES = (
     *(Opcode.CREATE, Opcode.MKNOD, Opcode.MKDIR, Opcode.SYMLINK, Opcode.LINK),
     *(Opcode.UNLINK, Opcode.RMDIR, Opcode.RENAME, Opcode.RENAME2),
 )
+
+_Reply = TypeVar("_Reply")
+_Handler = Callable[[Request], _Reply]
 
 
 class Lull:
@@ -58,12 +58,12 @@ class Lull:
             with trio.move_on_after(HOLD_S):
                 await self._over.wait()
 
-    def watching(self, table: dict[int, Handler]) -> dict[int, Handler]:
+    def watching(self, table: dict[int, _Handler[_Reply]]) -> dict[int, _Handler[_Reply]]:
         """Return FUSE handlers that tell this object about changes of directories."""
         return table | {opcode: self._watched(table[opcode]) for opcode in _CHANGES}
 
-    def _watched(self, handler: Handler) -> Handler:
-        def handle(request: Request) -> HandlerResult:
+    def _watched(self, handler: _Handler[_Reply]) -> _Handler[_Reply]:
+        def handle(request: Request) -> _Reply:
             if self.users and request.pid:  # 0 stands for all threads that the daemon cannot see
                 self._threads.add(request.pid)
             return handler(request)
