@@ -7,7 +7,9 @@ the file `s3`.
 
 from __future__ import annotations
 
+import itertools
 import json
+import os
 import socket
 import time
 from collections.abc import Callable, Collection
@@ -100,7 +102,7 @@ def start(
     directory = state / NAME
     file, output = directory / PORTS_FILE, directory / "log/output.log"
     ports = _read_ports(file, s3 or _s3_address(state))
-    if any(is_free((HOST, port)) for port in ports.values()):  # the file may have been edited
+    if _served_ports(directory) not in (None, ports):  # the file was edited
         processes.stop(directory, timeout_s=STOP_S)
     if new := [protocol for protocol in requested if protocol not in ports]:
         if grant and "nfs" in new:
@@ -145,6 +147,17 @@ def _read_ports(file: Path, s3: str) -> dict[str, int]:
     if len(set(taken)) < len(taken):
         raise Refused(f"two of NFS, SMB and S3 have the same port; choose another in {file}")
     return {str(protocol): port for protocol, port in ports.items()}
+
+
+def _served_ports(directory: Path) -> dict[str, int] | None:
+    """Return the ports by protocol with which the gateway was started, or None if none runs."""
+    running = processes.running(directory)
+    for pid, words in processes.command_lines() if running else ():
+        if pid == running:
+            options = dict(itertools.pairwise(map(os.fsdecode, words)))
+            listens = {name: options.get(f"--{name}-listen") for name in ("nfs", "smb")}
+            return {name: parse_address(at)[1] for name, at in listens.items() if at}
+    return None
 
 
 def _nfs_hint(state: Path, port: int) -> str:

@@ -524,19 +524,26 @@ def test_an_unusable_file_of_ports_is_refused_by_name(tmp_path, text):
         up_gateway.start(tmp_path, (), ":9000", int, "")
 
 
-@pytest.mark.parametrize("is_edited", [False, True])
-def test_the_gateway_restarts_only_for_an_edited_port(tmp_path, monkeypatch, is_edited):
+@pytest.mark.parametrize(
+    ("text", "restarts"),
+    [
+        ('\ufeff{"smb": 2, "nfs": 1}\r\n', False),
+        ('{"nfs": 3, "smb": 2}', True),
+        ('{"nfs": 2, "smb": 1}', True),
+        ('{"smb": 2}', True),
+        ("{}", True),
+    ],
+)
+def test_the_gateway_restarts_only_for_edited_ports(tmp_path, monkeypatch, text, restarts):
     (tmp_path / up_gateway.NAME).mkdir()
-    monkeypatch.setattr(up_gateway, "processes", processes := Mock())
-    monkeypatch.setattr(up_gateway, "_nfs_hint", lambda _state, port: port)
-    with socket.create_server((up.HOST, 0)) as gateway:
-        port = gateway.getsockname()[1]
-        if is_edited:
-            gateway.close()
-        text = f'\ufeff{{"nfs": {port}}}\r\n'
-        (tmp_path / up_gateway.NAME / up_gateway.PORTS_FILE).write_text(text)
-        assert up_gateway.start(tmp_path, (), "", int, "") == [port]
-    assert processes.stop.called == is_edited
+    (tmp_path / up_gateway.NAME / up_gateway.PORTS_FILE).write_text(text)
+    words = b"cfs serve gateway --nfs --nfs-listen 127.0.0.1:1 --smb --smb-listen 127.0.0.1:2"
+    processes = Mock(running=lambda _: 7, command_lines=lambda: [(6, []), (7, words.split())])
+    monkeypatch.setattr(up_gateway, "processes", processes)
+    monkeypatch.setattr(up_gateway, "_nfs_hint", Mock())
+    monkeypatch.setattr(up_smb, "mount_hint", Mock())
+    up_gateway.start(tmp_path, (), "", int, "")
+    assert processes.stop.called == restarts
 
 
 def test_the_mount_commands_are_printed_if_the_cluster_does_not_answer(tmp_path, monkeypatch):
