@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from cfs.fs.gateway.fuse.kernel.signals import is_blocked
-from tests.system.cluster import full, paused, run, until
+from tests.system.cluster import cfs, full, paused, run, until
 
 
 @pytest.fixture(scope="module")
@@ -40,19 +40,28 @@ def test_a_moved_directory_can_be_moved_again(views, target):
 
 
 @contextlib.contextmanager
+def opened(directory):
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+@contextlib.contextmanager
 def churned(directory, threads=1):
     """Keep creating and removing files in a directory."""
     stop = threading.Event()
 
-    def churn(pipe):
+    def churn(name):
         for _ in range(100_000):
-            os.mkfifo(pipe)
-            pipe.unlink()
+            os.mkfifo(name, dir_fd=descriptor)
+            os.unlink(name, dir_fd=descriptor)
             if stop.is_set():
                 break
 
-    with ThreadPoolExecutor(threads) as pool:
-        churning = [pool.submit(churn, directory / f"pipe{n}") for n in range(threads)]
+    with opened(directory) as descriptor, ThreadPoolExecutor(threads) as pool:
+        churning = [pool.submit(churn, f"pipe{n}") for n in range(threads)]
         try:
             yield
         finally:
@@ -93,6 +102,17 @@ def test_dot_dot_is_right_while_many_programs_keep_the_old_parent_locked(views, 
         assert names_above(cwd) == ["job"]
 
 
+def test_dot_dot_of_an_inherited_directory_is_right_after_a_refused_lookup(cluster, views):
+    here, there = views
+    (here / "todo/job").mkdir()
+    with opened(here / "todo/job") as job:
+        cfs("remount", cluster.mount)
+        with churned(here / "todo", threads=8):
+            (there / "todo/job").rename(there / "doing/job")
+            os.access(here / "doing/job", os.F_OK)
+        assert names_above(Path(f"/proc/self/fd/{job}")) == ["job"]
+
+
 def test_dot_dot_follows_a_move_beyond_the_longest_path(views):
     here, there = views
     (here / "todo/job").mkdir()
@@ -114,6 +134,9 @@ def test_dot_dot_follows_in_a_bind_mount_that_outlasts_its_mount_point(cluster, 
         undo.callback(run, "umount", first)
         (there / "todo/job").rename(there / "doing/job")
         assert names_above(cwd) == ["job"]
+        renamed = there.rename(there.with_name("renamed-bind"))
+        (renamed / "doing/job").rename(renamed / "done/last")
+        assert names_above(cwd) == ["last"]
 
 
 def test_a_working_directory_follows_the_move(views):

@@ -97,6 +97,10 @@ class Aliases:
         """Return the name under which the kernel caches a directory, if it is known."""
         return self._names.get(ino)
 
+    def inode_at(self, name: Name) -> int | None:
+        """Return the directory that the kernel caches under a name, if it is known."""
+        return self._inodes.get(name)
+
     def has_moved(self, ino: int, parent: int, name: bytes) -> bool:
         """Return whether the kernel may cache this inode as a directory under another parent."""
         known = self._names.get(ino)

@@ -3,8 +3,8 @@
 The kernel moves a directory's entry only if nobody holds or awaits the lock of its old parent, and
 a few programs that create files there never leave a gap. Delaying their changes would not help,
 because they send those with the lock held. But a thread's first GETATTR after a change is the
-permission check of its next path walk, which holds no lock. No attributes are cached during a lull,
-so that every walk sends one.
+permission check of its next path walk, which holds no lock. During a lull, the attributes of a
+changed directory are invalidated and not cached again, so that every walk sends one.
 """
 
 from __future__ import annotations
@@ -33,6 +33,8 @@ class Lull:
     """A period in which each thread can change one more directory entry."""
 
     def __init__(self) -> None:
+        self.invalidate: Callable[[int, bool], None] = lambda _ino, _attributes_only: None
+        """Invalidates an inode in the kernel; for attributes alone, this never blocks."""
         self.users = 0
         """The number of lookups that need the lull now."""
         self._threads: set[int] = set()
@@ -66,6 +68,8 @@ class Lull:
         def handle(request: Request) -> _Reply:
             if self.users and request.pid:  # 0 stands for all threads that the daemon cannot see
                 self._threads.add(request.pid)
+                with contextlib.suppress(FileNotFoundError):  # recent kernels would keep the mode
+                    self.invalidate(request.node, True)
             return handler(request)
 
         return handle

@@ -161,6 +161,7 @@ def build(
     )
     operations = Operations(files, inodes, invalidator, entries)
     operations.replies.aliases.invalidate = with_root_node(options.root, notifier.drop_entry)
+    operations.replies.moves.lull.invalidate = with_root_node(options.root, notifier.drop)
     operations.replies.renumber = options.renumber
     operations.replies.control.enabled = options.control
     operations.replies.permissions.callers = Callers(squash=options.root_squash)

@@ -33,6 +33,7 @@ from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import SNAPSHOT_BIT, inode_of
 from cfs.fs.gateway.fuse.attachment import device_of, run_child
 from cfs.fs.gateway.fuse.kernel.aliases import Aliases
+from cfs.fs.gateway.fuse.kernel.entries import Name
 from cfs.fs.gateway.fuse.kernel.lull import Lull
 from cfs.fs.gateway.fuse.kernel.signals import is_blocked
 from cfs.fs.gateway.fuse.mount_table import all_mounts
@@ -51,7 +52,7 @@ SAMPLE_S = 0.25
 ATTEMPTS = 8
 """How often the lookup of a path may fail while none of its directories seems to move."""
 PAUSE_S = 30.0
-"""How long a directory whose path is out of reach is left alone, unless it moves again."""
+"""How long a path that is out of reach is not looked up again, unless it changes."""
 PAUSES_MAX = 4096
 DEPTH_MAX = 2048
 THREADS = 4
@@ -72,6 +73,7 @@ for name in names:
     os.close(parent)
 """
 """Opens one name at a time, because the path may exceed PATH_MAX. It exits with the errno."""
+_Places = tuple[tuple[int, ...], ...]
 
 
 @dataclass(slots=True)
@@ -98,8 +100,8 @@ class MovedDirectories:
         self._device: str | None = None
         self._root: int = ROOT_INO
         self._following: dict[int, _Following] = {}
-        self._paused: dict[int, tuple[int, float]] = {}
-        """By directory: its parent when it could not be followed, and the end of the pause."""
+        self._paused: dict[int, tuple[_Places, float]] = {}
+        """By directory: its ancestry when that was out of reach, and the end of the pause."""
         self._limiter = trio.CapacityLimiter(THREADS)
         self._children: set[int] = set()
 
@@ -113,7 +115,7 @@ class MovedDirectories:
             moved = self.inherited and ino != self._root and ino < SNAPSHOT_BIT
         else:
             moved = name[0] != attr.parent or ino in self._aliases.unconfirmed
-        return moved and bool(attr.nlink) and not self._is_paused(ino, attr.parent)
+        return moved and bool(attr.nlink)
 
     async def catch_up(self, ino: int, thread: int) -> None:
         """Wait until a directory's entry is at its current path, if this mount has that.
@@ -148,24 +150,27 @@ class MovedDirectories:
 
     async def _try_to_move(self, ino: int) -> int:
         """Look up a directory's current path, and return the errno of the last attempt, or 0."""
-        parent, error = 0, 0
-        failures: Counter[tuple[object, ...]] = Counter()
+        places: _Places = ()
+        error, failures = 0, Counter[_Places]()
         try:
-            while error != errno.EACCES and max(failures.values(), default=0) < ATTEMPTS:
-                await trio.lowlevel.checkpoint()
-                parent = (await self._files.getattr(ino)).parent
-                ancestry = await self._ancestry(ino)
-                with self.lull.kept() if error == errno.ESTALE else contextlib.nullcontext():
-                    error = await self._look_up(ancestry)
-                if not error:
-                    break
-                failures[tuple(map(_place, ancestry))] += 1
+            with contextlib.ExitStack() as lull:
+                while error != errno.EACCES and failures[places] < ATTEMPTS:
+                    await trio.lowlevel.checkpoint()
+                    ancestry = await self._ancestry(ino)
+                    places = tuple(map(_place, ancestry))
+                    if self._is_paused(ino) and self._paused[ino][0] == places:
+                        return errno.ENOENT
+                    if not (error := await self._look_up(ancestry)):
+                        break
+                    failures[places] += 1
+                    if error == errno.ESTALE:
+                        lull.enter_context(self.lull.kept())
         except CfsError as reason:
             LOG.debug("directory_not_followed", ino=ino, error=str(reason))
-            error = errno.ENOENT
+            places, error = (), errno.ENOENT
         self._paused.pop(ino, None)
         if error not in {0, errno.ESTALE}:
-            self._paused[ino] = parent, trio.current_time() + PAUSE_S
+            self._paused[ino] = places, trio.current_time() + PAUSE_S
             if len(self._paused) > PAUSES_MAX:
                 del self._paused[next(iter(self._paused))]
         return error
@@ -176,7 +181,7 @@ class MovedDirectories:
         self._device = device_of(mountpoint)
         if self._device is not None:
             check = functools.partial(self._check, self._device)
-            await run_periodically(check, POLL_S, wait_first=True)
+            await run_periodically(check, POLL_S, wait_first=not self.inherited)
 
     async def _check(self, device: str) -> None:
         numbers = await trio.to_thread.run_sync(working_directories, device, abandon_on_cancel=True)
@@ -213,9 +218,8 @@ class MovedDirectories:
                 blocked_s += SAMPLE_S * any(map(is_blocked, self._children.copy()))
         wait.cancel()
 
-    def _is_paused(self, ino: int, parent: int | None = None) -> bool:
-        known, until = self._paused.get(ino, (0, 0.0))
-        return until > trio.current_time() and parent in {None, known}
+    def _is_paused(self, ino: int) -> bool:
+        return ino in self._paused and self._paused[ino][1] > trio.current_time()
 
     async def _ancestry(self, ino: int) -> list[Attr]:
         """Return a directory and its ancestors below the mount's root.
@@ -254,7 +258,7 @@ class MovedDirectories:
         path = [name for _, name in reversed(names.values())]
         self._aliases.relocating.update(names.keys())
         try:
-            top, depth = await trio.to_thread.run_sync(self._top_of, path, abandon_on_cancel=True)
+            top, depth = await self._top_of(names)
             route = os.fsdecode(b"\0".join((top, *path[depth:])))
             call = functools.partial(run_child, _LOOK_UP, route, self._children)
             code = await trio.to_thread.run_sync(
@@ -271,21 +275,28 @@ class MovedDirectories:
         missed = [ino for ino, name in passed if not self._aliases.confirm(ino, name)]
         return errno.ENOENT if missed else 0
 
-    def _top_of(self, path: list[bytes]) -> tuple[bytes, int]:
-        """Return a mount point above a path, and its depth in that path. Raises FsError.
+    async def _top_of(self, names: dict[int, Name]) -> tuple[bytes, int]:
+        """Return a mount point above a directory, and its depth in the ancestry. Raises FsError.
 
         Bind mounts and containers can outlast the first mount point.
         """
-        if self._device is None or device_of(os.fsdecode(self._mountpoint)) == self._device:
+        run = functools.partial(trio.to_thread.run_sync, abandon_on_cancel=True)
+        device = self._device
+        if device is None or device == await run(device_of, os.fsdecode(self._mountpoint)):
             return self._mountpoint, 0
-        covered = b"/proc/self/root" + self._mountpoint
-        for mount, point in all_mounts(self._device).items():
-            root = [name for name in os.fsencode(mount.root).split(b"/") if name]
-            if path[:-1][: len(root)] == root and point != covered:
-                return point, len(root)
+        inodes = {name: ino for ino, name in reversed(names.items())}
+        for mount, point in (await run(all_mounts, device)).items():
+            # The mount table has the kernel's names, which are old if the bound directory moved.
+            ino = self._root
+            for name in filter(None, os.fsencode(mount.root).split(b"/")):
+                ino = self._aliases.inode_at((ino, name)) or inodes.get((ino, name), 0)
+            for depth, (parent, _) in enumerate(inodes):
+                if parent == ino and point != b"/proc/self/root" + self._mountpoint:
+                    return point, depth
         raise FsError(errno.ENOENT)
 
 
-def _place(attr: Attr) -> tuple[int, int]:
-    """Return a value that a rename of a directory changes, but a change of its entries does not."""
-    return attr.parent, attr.ctime_ns if attr.ctime_ns != attr.mtime_ns else 0
+def _place(attr: Attr) -> tuple[int, ...]:
+    """Return a value that changes with a directory's name and rights, but not with its entries."""
+    changed_ns = attr.ctime_ns if attr.ctime_ns != attr.mtime_ns else 0
+    return attr.parent, attr.mode, attr.uid, attr.gid, changed_ns

@@ -80,6 +80,7 @@ class Operations:
             self.replies.page_writes.reads.note(file.ino, 0, SIZE_MAX)
         for handle, ino in state.files.directories:
             self._directories.restore_handle(handle, ino)
+            self.replies.aliases.unconfirmed.add(ino)
         if state.files.unstored is not None and not state.agreed & Init.WRITEBACK_CACHE:
             # Even a kernel that resends fails the one write that the dead daemon was reading.
             lost = set(state.files.unstored)

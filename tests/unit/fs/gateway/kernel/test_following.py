@@ -29,7 +29,7 @@ class Stage:
     """A cluster in which `job` has moved from `todo` to `doing`, and a kernel that lags behind."""
 
     def __init__(self):
-        self.parent, self.kernel_parent = DOING, TODO
+        self.parent, self.kernel_parent, self.mode = DOING, TODO, 0o700
         self.cluster_s, self.child_s, self.is_blocked = 0, 0, False
         self.errors, self.lulls, self.is_moving = [], [], False
         self.client = SimpleNamespace(root=ROOT_INO)
@@ -39,10 +39,10 @@ class Stage:
 
     def attr(self, ino):
         parent = self.parent if ino == JOB else ROOT_INO
-        times = {"ctime_ns": len(self.lulls), "mtime_ns": 0 if self.is_moving else len(self.lulls)}
-        return SimpleNamespace(
-            ino=ino, parent=parent, mode=stat.S_IFDIR, nlink=2, volume=0, **times
-        )
+        attr = SimpleNamespace(ino=ino, parent=parent, nlink=2, uid=0, gid=0, volume=0)
+        attr.mode, attr.ctime_ns = stat.S_IFDIR | self.mode, len(self.lulls)
+        attr.mtime_ns = -1 if self.is_moving else attr.ctime_ns
+        return attr
 
     async def getattr(self, ino):
         return self.attr(ino)
@@ -89,8 +89,7 @@ class Stage:
 @pytest.fixture
 def stage(monkeypatch):
     async def run_sync(function, *arguments, **_options):
-        result = function(*arguments)
-        return result if arguments else await result
+        return await function(*arguments)
 
     stage = Stage()
     monkeypatch.setattr(moved_directories, "device_of", lambda _mountpoint: None)
@@ -131,20 +130,27 @@ def test_a_move_that_the_kernel_refuses_stays_due_and_is_repeated_in_a_lull(stag
 
     stage.errors = [errno.ESTALE] * ATTEMPTS
     run(main)
-    assert stage.lulls == [0, *[1] * (ATTEMPTS - 1), 0]
+    assert stage.lulls == [*range(ATTEMPTS), 0]
 
 
+@pytest.mark.parametrize("is_opened_up", [False, True])
 @pytest.mark.parametrize("errors", [[errno.EACCES], [errno.ENOENT] * ATTEMPTS])
-def test_a_directory_whose_path_is_out_of_reach_stays_usable(stage, errors):
+def test_a_path_that_is_out_of_reach_is_tried_again_after_a_change_or_a_pause(
+    stage, errors, is_opened_up
+):
     async def main():
+        for _ in range(3):
+            await stage.catch_up()
+        assert (stage.kernel_parent, len(stage.lulls)) == (TODO, len(errors))
+        if is_opened_up:
+            stage.mode = 0o755
+        else:
+            await trio.sleep(PAUSE_S)
         await stage.catch_up()
-        assert (stage.kernel_parent, stage.is_due) == (TODO, False)
-        await trio.sleep(PAUSE_S)
-        assert stage.is_due
+        assert stage.kernel_parent == DOING
 
     stage.errors = list(errors)
     run(main)
-    assert len(stage.lulls) == len(errors)
 
 
 def test_a_path_that_is_left_and_resumed_many_times_is_not_out_of_reach(stage):
@@ -211,7 +217,7 @@ def test_a_lull_holds_only_a_thread_that_has_made_a_change(changer, asker, lull_
         mkdir(SimpleNamespace(pid=asker))  # before the lull
         async with trio.open_nursery() as nursery:
             with lull.kept():
-                assert mkdir(SimpleNamespace(pid=changer)) == b"made"
+                assert mkdir(SimpleNamespace(pid=changer, node=TODO)) == b"made"
                 nursery.start_soon(ask)
                 await trio.sleep(lull_s)
 
