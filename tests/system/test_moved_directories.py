@@ -113,6 +113,32 @@ def test_dot_dot_of_an_inherited_directory_is_right_after_a_refused_lookup(clust
         assert names_above(Path(f"/proc/self/fd/{job}")) == ["job"]
 
 
+def test_a_remount_serves_the_lookups_that_calls_are_waiting_for(cluster, views):
+    here, _ = views
+    with contextlib.ExitStack() as stack, ThreadPoolExecutor() as pool:
+        for number in range(100):
+            (here / f"done/{number}").mkdir()
+        descriptors = [stack.enter_context(opened(path)) for path in (here / "done").iterdir()]
+        cfs("remount", cluster.mount)  # the next use of each directory needs a lookup
+        links = pool.submit(lambda: {os.fstat(each).st_nlink for each in descriptors})
+        cfs("remount", cluster.mount, timeout=60)
+        assert links.result() == {2}
+
+
+def test_the_rename_of_a_moved_directory_with_an_open_file_succeeds_soon(views):
+    here, there = views
+    (here / "todo/job").mkdir()
+
+    def is_renamed():
+        with contextlib.suppress(OSError):  # its own lookup holds the rename lock
+            return (here / "doing/job").rename(here / "done/job")
+
+    with (here / "todo/job/file").open("wb"):
+        (there / "todo/job").rename(there / "doing/job")
+        until(is_renamed, seconds=30, what="the rename")
+    assert (there / "done/job/file").exists()
+
+
 def test_dot_dot_follows_a_move_beyond_the_longest_path(views):
     here, there = views
     (here / "todo/job").mkdir()

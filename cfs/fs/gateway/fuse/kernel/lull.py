@@ -23,6 +23,7 @@ HOLD_S = 2.0
 _CHANGES = (
     *(Opcode.CREATE, Opcode.MKNOD, Opcode.MKDIR, Opcode.SYMLINK, Opcode.LINK),
     *(Opcode.UNLINK, Opcode.RMDIR, Opcode.RENAME, Opcode.RENAME2),
+    *(Opcode.SETXATTR, Opcode.REMOVEXATTR),
 )
 
 _Reply = TypeVar("_Reply")

@@ -198,6 +198,7 @@ def build(
     )
     files.handles.finish_closes = functools.partial(operations.finish_closes, session.catch_up)
     session.release_write_backs = operations.replies.page_writes.release
+    session.children = operations.replies.moves.children
     operations.replies.page_writes.catch_up = session.catch_up
     operations.replies.page_writes.races.cached_pages = session.cached_pages
     if isinstance(session, StreamingSession) and native is not None:

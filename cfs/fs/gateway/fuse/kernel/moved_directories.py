@@ -36,7 +36,7 @@ from cfs.fs.gateway.fuse.kernel.aliases import Aliases
 from cfs.fs.gateway.fuse.kernel.entries import Name
 from cfs.fs.gateway.fuse.kernel.lull import Lull
 from cfs.fs.gateway.fuse.kernel.signals import is_blocked
-from cfs.fs.gateway.fuse.mount_table import all_mounts
+from cfs.fs.gateway.fuse.mount_table import all_mounts, below
 from cfs.fs.gateway.fuse.working_directories import DROPPED, working_directories
 from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
@@ -94,6 +94,8 @@ class MovedDirectories:
         self.inherited = False
         """The kernel caches directories whose names only the previous daemon knew."""
         self.lull = Lull()
+        self.children: set[int] = set()
+        """The ids of the processes that are looking up a path."""
         self._files = files
         self._aliases = aliases
         self._mountpoint = b""
@@ -103,7 +105,6 @@ class MovedDirectories:
         self._paused: dict[int, tuple[_Places, float]] = {}
         """By directory: its ancestry when that was out of reach, and the end of the pause."""
         self._limiter = trio.CapacityLimiter(THREADS)
-        self._children: set[int] = set()
 
     def is_due(self, attr: Attr) -> bool:
         """Return whether the kernel may have a directory under another parent than `attr` has."""
@@ -113,6 +114,8 @@ class MovedDirectories:
         name = self._aliases.name_of(ino)
         if name is None:
             moved = self.inherited and ino != self._root and ino < SNAPSHOT_BIT
+            if moved and self._is_paused(ino) and (places := self._paused[ino][0]):
+                moved = places[0][0] != attr.parent  # nothing else shows that it has moved
         else:
             moved = name[0] != attr.parent or ino in self._aliases.unconfirmed
         return moved and bool(attr.nlink)
@@ -122,7 +125,7 @@ class MovedDirectories:
 
         Raises FsError with ESTALE if the entry could not be moved in time.
         """
-        if thread in self._children:  # it would wait for a lookup that may be waiting for it
+        if thread in self.children:  # it would wait for a lookup that may be waiting for it
             return
         outdated = self._following.get(ino)
         while self.is_due(await self._files.getattr(ino)):
@@ -169,7 +172,11 @@ class MovedDirectories:
             LOG.debug("directory_not_followed", ino=ino, error=str(reason))
             places, error = (), errno.ENOENT
         self._paused.pop(ino, None)
-        if error not in {0, errno.ESTALE}:
+        if error:
+            if error == errno.ESTALE:  # only the periodic check pauses
+                places = ()
+            else:  # no lookup can prove anything, so a program's own lookup must count
+                self._aliases.unconfirmed.discard(ino)
             self._paused[ino] = places, trio.current_time() + PAUSE_S
             if len(self._paused) > PAUSES_MAX:
                 del self._paused[next(iter(self._paused))]
@@ -202,7 +209,7 @@ class MovedDirectories:
         except CfsError as error:
             LOG.debug("entries_not_checked", error=str(error))
             return
-        for ino in moved | unknown | (entries.keys() & self._aliases.unconfirmed):
+        for ino in {*moved, *unknown, *filter(self._aliases.name_of, self._aliases.unconfirmed)}:
             if not self._is_paused(ino):
                 await self._follow(ino)
 
@@ -215,7 +222,7 @@ class MovedDirectories:
         with trio.move_on_after(FOLLOW_S):
             while blocked_s < BLOCKED_S:
                 await trio.sleep(SAMPLE_S)
-                blocked_s += SAMPLE_S * any(map(is_blocked, self._children.copy()))
+                blocked_s += SAMPLE_S * any(map(is_blocked, self.children.copy()))
         wait.cancel()
 
     def _is_paused(self, ino: int) -> bool:
@@ -260,13 +267,13 @@ class MovedDirectories:
         try:
             top, depth = await self._top_of(names)
             route = os.fsdecode(b"\0".join((top, *path[depth:])))
-            call = functools.partial(run_child, _LOOK_UP, route, self._children)
+            call = functools.partial(run_child, _LOOK_UP, route, self.children)
             code = await trio.to_thread.run_sync(
                 call, limiter=self._limiter, abandon_on_cancel=True
             )
         except OSError as error:
             LOG.warning("directory_not_followed", error=str(error))
-            return errno.EAGAIN
+            return errno.ENOENT if isinstance(error, FileNotFoundError) else errno.ESTALE
         finally:
             self._aliases.relocating -= Counter(names.keys())
         if code:
@@ -283,6 +290,9 @@ class MovedDirectories:
         run = functools.partial(trio.to_thread.run_sync, abandon_on_cancel=True)
         device = self._device
         if device is None or device == await run(device_of, os.fsdecode(self._mountpoint)):
+            path = b"/".join((self._mountpoint, *(name for _, name in reversed(names.values()))))
+            if device is not None and await run(self._is_covered, os.fsdecode(path)):
+                raise FsError(errno.ENOENT)  # the child would leave this mount, and might hang
             return self._mountpoint, 0
         inodes = {name: ino for ino, name in reversed(names.items())}
         for mount, point in (await run(all_mounts, device)).items():
@@ -294,6 +304,11 @@ class MovedDirectories:
                 if parent == ino and point != b"/proc/self/root" + self._mountpoint:
                     return point, depth
         raise FsError(errno.ENOENT)
+
+    def _is_covered(self, path: str) -> bool:
+        """Return whether another file system is mounted on an ancestor within this mount."""
+        inner = below(os.fsdecode(self._mountpoint))
+        return any(m.device != self._device and path.startswith(f"{m.point}/") for m in inner)
 
 
 def _place(attr: Attr) -> tuple[int, ...]:

@@ -10,7 +10,8 @@ A restarted request loses its position in the lock's wait queue.
 The other requests in flight must end first. One of them can wait for an invalidation, and that for
 a page or directory which an unread request locks. The paused session then reads on. It serves the
 requests on the inodes that are being invalidated, and suspends the rest, so that busy programs
-cannot delay the handover indefinitely.
+cannot delay the handover indefinitely. It also serves the daemon's own child processes, for which a
+request may be waiting.
 """
 
 from __future__ import annotations
@@ -39,6 +40,8 @@ class Relay(Session):
 
     unanswered: tuple[bytes, ...] = ()
     """Suspended FUSE requests, which are restarted when serving resumes."""
+    children: Collection[int] = ()
+    """The ids of the processes that call the mount for this daemon."""
 
     async def serve(self, nursery: trio.Nursery) -> bool:
         """Restart the suspended FUSE requests, then serve new ones as `Session.serve` does."""
@@ -63,7 +66,7 @@ class Relay(Session):
         ):
             if trio.current_time() >= deadline:
                 raise DeadlineExceeded(f"{len(self._waiting)} requests wait for the cluster")
-            if nodes := invalidating() | self._retrieved.keys():
+            if (nodes := invalidating() | self._retrieved.keys()) or self.children:
                 self._suspend_unread()
                 if (elapsed_s := trio.current_time() - began) < stall_s:
                     self._resume(nodes)
@@ -86,11 +89,15 @@ class Relay(Session):
         self.unanswered += tuple(unread)
 
     def _resume(self, nodes: set[int] | None = None) -> None:
-        """Restart the suspended requests in their order: all, or those that may lock `nodes`."""
+        """Restart the suspended requests in their order: all, or those that may lock `nodes`.
+
+        The requests of `children` are always restarted.
+        """
         kept = []
         for request in self.unanswered:
-            _, opcode, _, node, *_ = HEADER.unpack_from(request)
-            if nodes is None or (node in nodes and opcode not in _WITHOUT_LOCKS):
+            _, opcode, _, node, _, _, pid, *_ = HEADER.unpack_from(request)
+            is_needed = nodes is None or (node in nodes and opcode not in _WITHOUT_LOCKS)
+            if is_needed or pid in self.children:
                 self._restart(request)
             else:
                 kept.append(request)

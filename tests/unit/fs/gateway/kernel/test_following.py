@@ -63,6 +63,8 @@ class Stage:
         parent = self.parent
         if route != f"/mnt\0{NAMES[parent]}\0job":
             return errno.ENOENT
+        if self.errors and self.errors[0] != errno.ESTALE:
+            return self.errors.pop(0)
         self.aliases.given(self.attr(parent), ROOT_INO, NAMES[parent].encode())
         self.aliases.given(self.attr(JOB), parent, b"job")
         await trio.sleep(self.child_s)
@@ -89,7 +91,8 @@ class Stage:
 @pytest.fixture
 def stage(monkeypatch):
     async def run_sync(function, *arguments, **_options):
-        return await function(*arguments)
+        result = function(*arguments)
+        return result if arguments else await result
 
     stage = Stage()
     monkeypatch.setattr(moved_directories, "device_of", lambda _mountpoint: None)
@@ -151,6 +154,30 @@ def test_a_path_that_is_out_of_reach_is_tried_again_after_a_change_or_a_pause(
 
     stage.errors = list(errors)
     run(main)
+
+
+def test_a_programs_own_lookup_counts_if_the_path_is_out_of_reach(stage):
+    stage.aliases.given(stage.attr(JOB), DOING, b"job")
+    stage.errors = [errno.EACCES]
+    run(stage.catch_up)
+    assert not stage.is_due
+
+
+@pytest.mark.parametrize(
+    ("point", "device", "is_covered"),
+    [("/mnt/doing", "0:2", True), ("/mnt/do", "0:2", False), ("/mnt/doing", "0:1", False)],
+)
+def test_no_child_enters_another_file_system(stage, monkeypatch, point, device, is_covered):
+    async def main():
+        with trio.move_on_after(0):
+            await stage.moves.run("/mnt", ROOT_INO)
+        await stage.moves.catch_up(JOB, CALLER)
+
+    inner = [SimpleNamespace(point=point, device=device)]
+    monkeypatch.setattr(moved_directories, "device_of", lambda _mountpoint: "0:1")
+    monkeypatch.setattr(moved_directories, "below", lambda _mountpoint: inner)
+    run(main)
+    assert (stage.lulls, stage.kernel_parent) == (([], TODO) if is_covered else ([0], DOING))
 
 
 def test_a_path_that_is_left_and_resumed_many_times_is_not_out_of_reach(stage):
