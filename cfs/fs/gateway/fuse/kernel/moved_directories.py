@@ -170,7 +170,8 @@ class MovedDirectories:
                         lull.enter_context(self.lull.kept())
         except CfsError as reason:
             LOG.debug("directory_not_followed", ino=ino, error=str(reason))
-            places, error = (), errno.ENOENT
+            is_outage = not isinstance(reason, FsError) or reason.errno == errno.EIO
+            places, error = (), errno.ESTALE if is_outage else errno.ENOENT
         self._paused.pop(ino, None)
         if error:
             if error == errno.ESTALE:  # only the periodic check pauses
@@ -260,8 +261,10 @@ class MovedDirectories:
         """Look up an ancestry in a child, and return an errno, or 0 if its entries are in place."""
         try:
             names = {a.ino: (a.parent, await self._name_in(a.parent, a.ino)) for a in ancestry}
-        except FsError as error:  # one of them has moved again
-            return error.errno
+        except FsError as error:
+            if error.errno != errno.ENOENT:
+                raise
+            return errno.ENOENT  # one of them has moved again
         path = [name for _, name in reversed(names.values())]
         self._aliases.relocating.update(names.keys())
         try:

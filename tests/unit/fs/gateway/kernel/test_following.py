@@ -3,12 +3,13 @@
 import errno
 import stat
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import trio
 import trio.testing
 
-from cfs.core.errors import FsError
+from cfs.core.errors import DeadlineExceeded, FsError
 from cfs.core.ids import ROOT_INO
 from cfs.fs.gateway.fuse.kernel import moved_directories
 from cfs.fs.gateway.fuse.kernel.aliases import Aliases
@@ -123,6 +124,12 @@ def test_a_call_fails_rather_than_wait_for_ever_or_use_the_old_parent(
     setattr(stage, slow, 2 * FOLLOW_S)
     stage.is_blocked = is_blocked
     run(main)
+
+
+@pytest.mark.parametrize("error", [DeadlineExceeded("no leader"), FsError(errno.EIO)])
+def test_an_outage_does_not_put_a_path_out_of_reach(stage, error):
+    stage.pages = Mock(side_effect=error)
+    run(stage.fail_to_catch_up)
 
 
 def test_a_move_that_the_kernel_refuses_stays_due_and_is_repeated_in_a_lull(stage):
